@@ -16,10 +16,8 @@ import (
 // Activate registers the ingester, if there is one, and marks the member active. Call it after Start, once the
 // ingester has replayed its WAL.
 func (c *Cluster) Activate(ctx context.Context) error {
-	select {
-	case <-c.nameClaimed:
-	case <-ctx.Done():
-		return ctx.Err()
+	if err := loop.Receive(ctx, c.nameClaimed); err != nil {
+		return err
 	}
 	if c.ingester != nil {
 		if err := c.ensureRegistered(ctx); err != nil {

@@ -11,7 +11,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"golang.org/x/sync/errgroup"
 	"golang.org/x/sync/singleflight"
 
 	"github.com/varvedb/varve/cluster/gossip"
@@ -44,13 +43,8 @@ func (c *Cluster) AwaitFresh(ctx context.Context, tenant string) error {
 func (c *Cluster) renewLoop(ctx context.Context) {
 	tick := time.NewTicker(c.cfg.pace(renewTimeout, time.Second))
 	defer tick.Stop()
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-tick.C:
-			c.renewLease(ctx)
-		}
+	for loop.Receive(ctx, tick.C) == nil {
+		c.renewLease(ctx)
 	}
 }
 
@@ -241,13 +235,8 @@ func (h *leaseHolder) rereadNow(ctx context.Context, tenant string) error {
 // catchUpLoop reads the catalogs of all tenants after a lapse, so that a later bucket outage delays no request. The
 // next renewal wakes it again after a failure.
 func (h *leaseHolder) catchUpLoop(ctx context.Context) {
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-h.wakeCatchUp:
-			h.catchUp(ctx)
-		}
+	for loop.Receive(ctx, h.wakeCatchUp) == nil {
+		h.catchUp(ctx)
 	}
 }
 
@@ -293,17 +282,9 @@ func (h *leaseHolder) unreadTenants() []string {
 // rereadAll reads the catalogs of the tenants, and returns the tenants for which that has failed.
 func (h *leaseHolder) rereadAll(ctx context.Context, tenants []string) (failed []string) {
 	errs := make([]error, len(tenants))
-	var reads errgroup.Group
-	reads.SetLimit(maxConcurrentRereads)
+	loop.All(maxConcurrentRereads, tenants, func(i int, tenant string) { errs[i] = h.rereadNow(ctx, tenant) })
 	for i, tenant := range tenants {
-		reads.Go(func() error {
-			errs[i] = h.rereadNow(ctx, tenant)
-			return nil
-		})
-	}
-	_ = reads.Wait() // The errors are in errs. The tenant's requests report them.
-	for i, tenant := range tenants {
-		if errs[i] != nil {
+		if errs[i] != nil { // The tenant's requests report the error.
 			failed = append(failed, tenant)
 		}
 	}

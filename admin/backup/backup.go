@@ -19,6 +19,7 @@ import (
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/format"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -187,7 +188,7 @@ func (c *copier) copyBlock(ctx context.Context, tenant string, m *block.Manifest
 	if m.Err() != nil {
 		return m.Err()
 	}
-	err := each(ctx, c.Options, m.AllFiles(), func(ctx context.Context, f block.File) error {
+	err := loop.Each(ctx, c.concurrency(), m.AllFiles(), func(ctx context.Context, _ int, f block.File) error {
 		err := c.copyMissing(ctx, tenant, f)
 		if isLostProjection(f, err) {
 			return nil

@@ -12,11 +12,11 @@ import (
 	"sync"
 
 	"github.com/thanos-io/objstore"
-	"golang.org/x/sync/errgroup"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -53,20 +53,7 @@ func (o Options) progress(tenant string, done, total int64) {
 	}
 }
 
-// each calls f for the items concurrently, until one fails.
-func each[T any](ctx context.Context, o Options, items []T, f func(context.Context, T) error) error {
-	group, ctx := errgroup.WithContext(ctx)
-	group.SetLimit(max(1, o.Concurrency))
-	for _, item := range items {
-		group.Go(func() error {
-			if ctx.Err() != nil {
-				return ctx.Err()
-			}
-			return f(ctx, item)
-		})
-	}
-	return group.Wait()
-}
+func (o Options) concurrency() int { return max(1, o.Concurrency) }
 
 func objectName(tenant string, f block.File) string {
 	return path.Join(block.TenantPrefix(tenant), f.Name)
@@ -117,7 +104,7 @@ func (f faults) check(ctx context.Context, bkt objstore.Bucket, tenant string, l
 		_, checked := f[m.Name()]
 		return !checked
 	})
-	return each(ctx, o, unchecked, func(ctx context.Context, m *block.Manifest) error {
+	return loop.Each(ctx, o.concurrency(), unchecked, func(ctx context.Context, _ int, m *block.Manifest) error {
 		err := o.checkBlock(ctx, bkt, tenant, m)
 		if err != nil && !isCorrupt(err) {
 			return err

@@ -15,6 +15,7 @@ import (
 	"github.com/varvedb/varve/blocks/build"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/pkg/loop"
 )
 
 // upload writes a block that prepare has returned to dst, once. For a day of a monthly block, it may return the month.
@@ -60,7 +61,7 @@ func (r *restorer) copyFiles(ctx context.Context, m *block.Manifest) (*block.Man
 	}
 	files = slices.DeleteFunc(files, func(f *block.File) bool { return f.Name == "" })
 
-	return &c, each(ctx, r.Options, files, func(ctx context.Context, f *block.File) error {
+	return &c, loop.Each(ctx, r.concurrency(), files, func(ctx context.Context, _ int, f *block.File) error {
 		from := *f
 		// A file is named <hash>.<upload ID>.<extension>. Only the upload ID changes.
 		hash, _, _ := strings.Cut(path.Base(f.Name), ".")

@@ -17,7 +17,6 @@ import (
 	"time"
 
 	"github.com/prometheus/prometheus/model/labels"
-	"golang.org/x/sync/errgroup"
 
 	"github.com/varvedb/varve/admin/inventory"
 	"github.com/varvedb/varve/blocks/block"
@@ -27,6 +26,7 @@ import (
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/disk"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 )
@@ -179,24 +179,16 @@ func (e *exporter) forEachDay(
 	ctx context.Context, days []block.TimeRange, concurrency int, export func(context.Context, block.TimeRange) error,
 ) error {
 	defer e.progress.End()
-	group, groupCtx := errgroup.WithContext(ctx)
-	group.SetLimit(concurrency)
-	for _, timeRange := range days {
-		group.Go(func() error {
-			if groupCtx.Err() != nil {
-				return groupCtx.Err()
-			}
-			e.showProgress(len(days), "exporting "+cliutil.Day(timeRange.From))
-			if err := export(groupCtx, timeRange); err != nil {
-				return err
-			}
-			e.mu.Lock()
-			defer e.mu.Unlock()
-			e.doneDays++
-			return nil
-		})
-	}
-	err := group.Wait()
+	err := loop.Each(ctx, concurrency, days, func(ctx context.Context, _ int, day block.TimeRange) error {
+		e.showProgress(len(days), "exporting "+cliutil.Day(day.From))
+		if err := export(ctx, day); err != nil {
+			return err
+		}
+		e.mu.Lock()
+		defer e.mu.Unlock()
+		e.doneDays++
+		return nil
+	})
 	if err == nil {
 		return nil
 	}

@@ -11,9 +11,9 @@ import (
 
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/tsdb/index"
-	"golang.org/x/sync/errgroup"
 
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -89,27 +89,23 @@ func checkReplicas(days []dayPlan, replicaLabels []string) error {
 // It ignores corrupt blocks, which the import reports when it opens them.
 func findConflicts(ctx context.Context, source *bucket.Client, blocks []*sourceBlock) ([]string, error) {
 	conflicts := make([][]string, len(blocks))
-	group, ctx := errgroup.WithContext(ctx)
-	group.SetLimit(4) // A table has all label values of its block.
-	for i, b := range blocks {
+	const concurrency = 4 // A table has all label values of its block.
+	err := loop.Each(ctx, concurrency, blocks, func(ctx context.Context, i int, b *sourceBlock) error {
 		external := b.externalLabels()
 		if external.IsEmpty() {
-			continue
-		}
-		group.Go(func() error {
-			err := b.eachLabel(ctx, source, func(name, value []byte) {
-				want := external.Get(string(name))
-				if want != "" && want != string(value) && !slices.Contains(conflicts[i], string(name)) {
-					conflicts[i] = append(conflicts[i], string(name))
-				}
-			})
-			if err != nil && !source.IsObjNotFoundErr(err) {
-				return fmt.Errorf("read the labels of block %s: %w", b.ULID, err)
-			}
 			return nil
+		}
+		err := b.eachLabel(ctx, source, func(name, value []byte) {
+			want := external.Get(string(name))
+			if want != "" && want != string(value) && !slices.Contains(conflicts[i], string(name)) {
+				conflicts[i] = append(conflicts[i], string(name))
+			}
 		})
-	}
-	err := group.Wait()
+		if err != nil && !source.IsObjNotFoundErr(err) {
+			return fmt.Errorf("read the labels of block %s: %w", b.ULID, err)
+		}
+		return nil
+	})
 	return slices.Compact(slices.Sorted(slices.Values(slices.Concat(conflicts...)))), err
 }
 

@@ -22,7 +22,6 @@ import (
 	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/thanos-io/objstore"
-	"golang.org/x/sync/errgroup"
 
 	"github.com/varvedb/varve/admin/importer/pull"
 	"github.com/varvedb/varve/blocks/block"
@@ -36,6 +35,7 @@ import (
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/disk"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 )
@@ -315,21 +315,13 @@ func (im *importer) importPlan(ctx context.Context, cache *blockCache) error {
 
 // importDays imports days concurrently.
 func (im *importer) importDays(ctx context.Context, cache *blockCache, days []dayPlan) error {
-	group, groupCtx := errgroup.WithContext(ctx)
-	group.SetLimit(im.Concurrency)
-	for _, d := range days {
-		group.Go(func() error {
-			if groupCtx.Err() != nil {
-				return groupCtx.Err()
-			}
-			if err := im.importDay(groupCtx, cache, d); err != nil {
-				return err
-			}
-			// A TSDB block can span several days. The cache closes it after the last of them.
-			return cache.addRefs(-1, d)
-		})
-	}
-	return group.Wait()
+	return loop.Each(ctx, im.Concurrency, days, func(ctx context.Context, _ int, d dayPlan) error {
+		if err := im.importDay(ctx, cache, d); err != nil {
+			return err
+		}
+		// A TSDB block can span several days. The cache closes it after the last of them.
+		return cache.addRefs(-1, d)
+	})
 }
 
 // importDay reads, converts and uploads one day.

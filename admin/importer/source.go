@@ -12,10 +12,10 @@ import (
 	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/prometheus/tsdb/tombstones"
 	"github.com/thanos-io/objstore"
-	"golang.org/x/sync/errgroup"
 
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -75,19 +75,12 @@ func listBlocks(ctx context.Context, source *bucket.Client, known map[ulid.ULID]
 	}
 
 	blocks := make([]*sourceBlock, len(ids))
-	group, ctx := errgroup.WithContext(ctx)
-	group.SetLimit(inspectConcurrency)
-	for i, id := range ids {
-		if b := known[id]; b != nil {
-			blocks[i] = b
-			continue
-		}
-		group.Go(func() (err error) {
+	return blocks, loop.Each(ctx, inspectConcurrency, ids, func(ctx context.Context, i int, id ulid.ULID) (err error) {
+		if blocks[i] = known[id]; blocks[i] == nil {
 			blocks[i], err = inspectBlock(ctx, source, id)
-			return err
-		})
-	}
-	return blocks, group.Wait()
+		}
+		return err
+	})
 }
 
 // listDirs returns the top-level directories of source, including the empty ones of a local directory.

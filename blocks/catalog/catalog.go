@@ -88,17 +88,12 @@ func New(bkt objstore.Bucket) *Catalog {
 func (c *Catalog) Tenants(ctx context.Context) (tenants []string, err error) {
 	entries, err := bucket.List(ctx, c.Bucket, block.RootPrefix+"/")
 	tenants = make([]string, len(entries)) // A stray entry leaves an empty name, which is invalid.
-	var group errgroup.Group
-	group.SetLimit(32)
-	for i, entry := range entries {
-		group.Go(func() error {
-			if name := path.Base(entry); strings.HasSuffix(entry, "/") && c.isTenant(ctx, name) {
-				tenants[i] = name
-			}
-			return nil
-		})
-	}
-	_ = group.Wait() // There are no errors.
+	const concurrency = 32
+	loop.All(concurrency, entries, func(i int, entry string) {
+		if name := path.Base(entry); strings.HasSuffix(entry, "/") && c.isTenant(ctx, name) {
+			tenants[i] = name
+		}
+	})
 
 	files, _ := os.ReadDir(c.Dir) // It may not exist.
 	for _, f := range files {
@@ -318,10 +313,8 @@ func (c *Catalog) lockCommits(ctx context.Context, tenant string) (unlock func()
 				close(unlocked)
 			}, nil
 		}
-		select {
-		case <-other.(chan struct{}):
-		case <-ctx.Done():
-			return nil, ctx.Err()
+		if err := loop.Receive(ctx, other.(chan struct{})); err != nil {
+			return nil, err
 		}
 	}
 }

@@ -14,9 +14,9 @@ import (
 
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/thanos-io/objstore"
-	"golang.org/x/sync/errgroup"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -29,14 +29,10 @@ func Fetch(ctx context.Context, bkt objstore.BucketReader, tenant, dir string, m
 	if m.Err() != nil {
 		return m.Err()
 	}
-	group, groupCtx := errgroup.WithContext(ctx)
-	group.SetLimit(4)
-	for _, file := range m.Files() {
-		group.Go(func() error {
-			return FetchFile(groupCtx, bkt, path.Join(block.TenantPrefix(tenant), file.Name), file.Bytes, dir)
-		})
-	}
-	return group.Wait()
+	const concurrency = 4
+	return loop.Each(ctx, concurrency, m.Files(), func(ctx context.Context, _ int, file block.File) error {
+		return FetchFile(ctx, bkt, path.Join(block.TenantPrefix(tenant), file.Name), file.Bytes, dir)
+	})
 }
 
 // FetchFile is like Fetch for the file with the given object name and size.
@@ -105,18 +101,15 @@ func (c *Catalog) MissingTSDBBlocks(
 
 	// Ignore the blocks that have lost a file, because the local copy may be needed to replace them.
 	live := Live(listing.Raw)
-	group, groupCtx := errgroup.WithContext(ctx)
-	group.SetLimit(64)
-	for i, m := range live {
-		group.Go(func() error {
-			ok, err := FilesPresent(groupCtx, c.Bucket, tenant, m)
-			if !ok {
-				live[i] = nil
-			}
-			return err
-		})
-	}
-	if err := group.Wait(); err != nil {
+	const concurrency = 64
+	err = loop.Each(ctx, concurrency, live, func(ctx context.Context, i int, m *block.Manifest) error {
+		ok, err := FilesPresent(ctx, c.Bucket, tenant, m)
+		if !ok {
+			live[i] = nil
+		}
+		return err
+	})
+	if err != nil {
 		return nil, err
 	}
 	live = slices.DeleteFunc(live, func(m *block.Manifest) bool { return m == nil })

@@ -9,6 +9,7 @@ import (
 
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -51,10 +52,8 @@ func (o *object) fetch(first, end, buffered int64) (*flight, error) {
 		}
 		r.mu.Unlock()
 
-		select {
-		case <-fl.done:
-		case <-o.ctx.Done():
-			return nil, o.ctx.Err()
+		if err := loop.Receive(o.ctx, fl.done); err != nil {
+			return nil, err
 		}
 		if !fl.abandoned {
 			return fl, fl.err

@@ -11,6 +11,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/lru"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -131,10 +132,8 @@ func getOrLoad[T any](
 			defer r.loading.Delete(key)
 			break
 		}
-		select {
-		case <-other.(chan struct{}):
-		case <-ctx.Done():
-			return value, ctx.Err()
+		if err := loop.Receive(ctx, other.(chan struct{})); err != nil {
+			return value, err
 		}
 	}
 	if cached, ok := r.cache.Get(key); ok { // Another load has just ended.

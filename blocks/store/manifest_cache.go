@@ -17,6 +17,7 @@ import (
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -122,10 +123,8 @@ func (c *manifestCache) get(ctx context.Context, s *Snapshot, tr block.TimeRange
 		}
 		c.mu.Unlock()
 
-		select {
-		case <-running.done:
-		case <-ctx.Done():
-			return nil, ctx.Err()
+		if err := loop.Receive(ctx, running.done); err != nil {
+			return nil, err
 		}
 		// The other load may have failed only because its request was canceled, or had a smaller budget.
 		if running.result.serves(s) {

@@ -126,10 +126,7 @@ func (s *Store) Snapshot(ctx context.Context, tenant string) (*Snapshot, error) 
 		return current, nil
 	}
 	if s.canServe(t, current) {
-		select {
-		case <-s.refresh(t):
-		case <-ctx.Done():
-		}
+		_ = loop.Receive(ctx, s.refresh(t)) // Even after a cancellation, the current snapshot may serve.
 		if current = t.current.Load(); s.canServe(t, current) {
 			return current, nil
 		}

@@ -24,7 +24,6 @@ import (
 
 	"github.com/hashicorp/memberlist"
 	"github.com/prometheus/client_golang/prometheus"
-	"golang.org/x/sync/errgroup"
 
 	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/transport"
@@ -247,12 +246,7 @@ func (g *Gossip) broadcast(timeout time.Duration) error {
 }
 
 func (g *Gossip) broadcastLoop(ctx context.Context) {
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-g.selfChanged:
-		}
+	for loop.Receive(ctx, g.selfChanged) == nil {
 		if err := g.broadcast(time.Second); err != nil {
 			g.log.Warn("failed to broadcast member metadata", "err", err)
 		}
@@ -315,7 +309,7 @@ func (g *Gossip) joinMissing(ctx context.Context, joined func()) {
 	}
 	missing = append(missing, g.resolveSeeds(ctx)...)
 	slices.Sort(missing)
-	forEachAddress(slices.Compact(missing), func(address string) {
+	loop.All(maxConcurrentJoins, slices.Compact(missing), func(_ int, address string) {
 		if ctx.Err() != nil || address == g.Address() || g.Membership().aliveAt(address) {
 			return
 		}
@@ -325,16 +319,6 @@ func (g *Gossip) joinMissing(ctx context.Context, joined func()) {
 			joined()
 		}
 	})
-}
-
-// forEachAddress calls join concurrently, and waits for all calls.
-func forEachAddress(addresses []string, join func(address string)) {
-	var group errgroup.Group
-	group.SetLimit(maxConcurrentJoins)
-	for _, address := range addresses {
-		group.Go(func() error { join(address); return nil })
-	}
-	_ = group.Wait() // Always nil.
 }
 
 func (g *Gossip) resolveSeeds(ctx context.Context) []string {
@@ -385,7 +369,7 @@ func (g *Gossip) SyncNewPeers(synced map[uint64]bool) bool {
 		g.log.Debug("failed to broadcast member metadata", "err", err)
 	}
 	// Joining a known peer forces a push/pull sync, which carries the metadata that broadcast has given to memberlist.
-	forEachAddress(peers, func(address string) {
+	loop.All(maxConcurrentJoins, peers, func(_ int, address string) {
 		if _, err := g.list.Join([]string{address}); err != nil {
 			g.log.Debug("failed to sync with member", "address", address, "err", err)
 		}
@@ -427,12 +411,7 @@ func (g *Gossip) schedulePublish() { loop.Notify(g.membersChanged) }
 // publishLoop builds each new Membership. It coalesces events, because joining a large cluster produces hundreds at
 // once.
 func (g *Gossip) publishLoop(ctx context.Context) {
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-g.membersChanged:
-		}
+	for loop.Receive(ctx, g.membersChanged) == nil {
 		g.mu.Lock()
 		s := g.members.membership()
 		g.mu.Unlock()

@@ -8,6 +8,7 @@ import (
 
 	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/invariants"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -209,9 +210,7 @@ func (sb *subBatch) complete(resend bool) (done bool) {
 
 func (sb *subBatch) waitForPredecessors(ctx context.Context) {
 	for _, done := range sb.predecessors {
-		select {
-		case <-done:
-		case <-ctx.Done():
+		if loop.Receive(ctx, done) != nil {
 			return
 		}
 	}

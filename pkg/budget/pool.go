@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 )
@@ -133,10 +134,8 @@ func (p *Pool) add(ctx context.Context, b *Budget) error {
 	for p.mustAwaitDrain(b) {
 		resumed := p.resumed
 		p.mu.Unlock()
-		select {
-		case <-resumed:
-		case <-ctx.Done():
-			return ctx.Err()
+		if err := loop.Receive(ctx, resumed); err != nil {
+			return err
 		}
 		p.mu.Lock()
 	}

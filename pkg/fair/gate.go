@@ -3,6 +3,8 @@ package fair
 import (
 	"context"
 	"sync"
+
+	"github.com/varvedb/varve/pkg/loop"
 )
 
 // Gate limits concurrent requests. It admits them by the rule of Quota, under which a client below its fair share may
@@ -63,14 +65,7 @@ func (s *Slot) Granted() bool {
 }
 
 // Wait blocks until the slot is granted or ctx is done.
-func (s *Slot) Wait(ctx context.Context) error {
-	select {
-	case <-s.granted:
-		return nil
-	case <-ctx.Done():
-		return ctx.Err()
-	}
-}
+func (s *Slot) Wait(ctx context.Context) error { return loop.Receive(ctx, s.granted) }
 
 // Release frees the slot, or leaves the queue.
 func (s *Slot) Release() {

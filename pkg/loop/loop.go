@@ -1,4 +1,4 @@
-// Package loop pauses and wakes background loops.
+// Package loop pauses and wakes background loops, and runs the iterations of a loop concurrently.
 package loop
 
 import (
@@ -18,6 +18,16 @@ func Wait(ctx context.Context, d time.Duration, wake <-chan struct{}) error {
 	case <-wake:
 	}
 	return nil
+}
+
+// Receive returns nil when it receives from events, or the error of ctx if that is done first.
+func Receive[T any](ctx context.Context, events <-chan T) error {
+	select {
+	case <-ctx.Done():
+		return ctx.Err()
+	case <-events:
+		return nil
+	}
 }
 
 // Backoff returns how long to wait after a failure: first, doubled for each earlier failure, but at most limit.

@@ -1,6 +1,8 @@
 package loop_test
 
 import (
+	"context"
+	"errors"
 	"math"
 	"testing"
 	"time"
@@ -29,4 +31,39 @@ func TestBackoff(t *testing.T) {
 			require.Equal(t, c.want, loop.Backoff(c.first, c.limit, c.earlierFailures))
 		})
 	}
+}
+
+func TestReceive(t *testing.T) {
+	events := make(chan struct{}, 1)
+	loop.Notify(events)
+	require.NoError(t, loop.Receive(t.Context(), events))
+
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	require.ErrorIs(t, loop.Receive(ctx, events), context.Canceled)
+}
+
+func TestEachStopsAtTheFirstError(t *testing.T) {
+	errFailed := errors.New("failed")
+	items := []string{"hangs", "fails", "is skipped"}
+	called := make([]bool, len(items))
+	hanging := make(chan struct{})
+	err := loop.Each(t.Context(), 2, items, func(ctx context.Context, i int, item string) error {
+		called[i] = true
+		if item == "fails" {
+			<-hanging
+			return errFailed
+		}
+		close(hanging)
+		<-ctx.Done()
+		return ctx.Err()
+	})
+	require.ErrorIs(t, err, errFailed)
+	require.Equal(t, []bool{true, true, false}, called)
+}
+
+func TestAll(t *testing.T) {
+	doubled := make([]int, 3)
+	loop.All(2, []int{1, 2, 3}, func(i, n int) { doubled[i] = 2 * n })
+	require.Equal(t, []int{2, 4, 6}, doubled)
 }
