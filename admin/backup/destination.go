@@ -135,11 +135,7 @@ func (d *Destination) origin() origin {
 
 // RecordRestore notes in live that it is restored from d, so that it may continue these backups; see Claim.
 func (d *Destination) RecordRestore(ctx context.Context, live objstore.Bucket) error {
-	data, err := format.Marshal(d.origin())
-	if err != nil {
-		return err
-	}
-	return bucket.WriteObject(ctx, live, originObject, data)
+	return format.WriteObject(ctx, live, originObject, d.origin())
 }
 
 // Claim makes d the destination of the backups of live, or refuses. Call it before Backup.

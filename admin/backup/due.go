@@ -37,9 +37,5 @@ func ReadDue(ctx context.Context, live objstore.Bucket) (time.Time, error) {
 
 // WriteDue records when the next backup of live is due.
 func WriteDue(ctx context.Context, live objstore.Bucket, due time.Time) error {
-	data, err := format.Marshal(dueRecord{Due: due.UTC()})
-	if err != nil {
-		return err
-	}
-	return bucket.WriteObject(ctx, live, DueObject, data)
+	return format.WriteObject(ctx, live, DueObject, dueRecord{Due: due.UTC()})
 }

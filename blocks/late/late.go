@@ -65,12 +65,8 @@ func Add(ctx context.Context, bkt objstore.Bucket, tenant string, e Entries) (na
 	if len(e.Samples)+len(e.Gaps) == 0 {
 		return "", nil
 	}
-	data, err := format.Marshal(e)
-	if err != nil {
-		return "", err
-	}
 	name = path.Join(prefix, tenant, ulid.Make().String()+".json")
-	return name, bucket.WriteObject(ctx, bkt, name, data)
+	return name, format.WriteObject(ctx, bkt, name, e)
 }
 
 // List returns the names of the objects of a tenant, or of all tenants if it is empty, by tenant.

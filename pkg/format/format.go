@@ -66,6 +66,15 @@ func CheckUpTo(data []byte, newest int) error {
 		ErrNewer, header.Format, newest)
 }
 
+// WriteObject stores v in the current format. Before it replaces an object that was not read, call CheckObjects.
+func WriteObject(ctx context.Context, bkt objstore.Bucket, name string, v any) error {
+	data, err := Marshal(v)
+	if err != nil {
+		return err
+	}
+	return bucket.WriteObject(ctx, bkt, name, data)
+}
+
 // CheckObjects calls Check for those of the objects that exist. Call it before replacing objects that were not read.
 func CheckObjects(ctx context.Context, bkt objstore.BucketReader, names ...string) error {
 	for _, name := range names {

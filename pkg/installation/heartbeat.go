@@ -203,6 +203,5 @@ func (g *Guard) beat(ctx context.Context, place string) error {
 	if err != nil {
 		return err
 	}
-	data, _ := format.Marshal(next) // Cannot fail.
-	return bucket.WriteObject(ctx, g.bucket, heartbeatPrefix+disk+".json", data)
+	return format.WriteObject(ctx, g.bucket, heartbeatPrefix+disk+".json", next)
 }

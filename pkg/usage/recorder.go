@@ -240,11 +240,7 @@ func (r *Recorder) save(ctx context.Context, tenant string, own *Record) (*Recor
 
 	merged.merge(own)
 	merged.noteRecorder(r.started, r.opts.Now().Unix())
-	data, err := format.Marshal(merged)
-	if err != nil {
-		return nil, err
-	}
-	if err := bucket.WriteObject(ctx, r.opts.Bucket, dir+rand.Text()+".json", data); err != nil {
+	if err := format.WriteObject(ctx, r.opts.Bucket, dir+rand.Text()+".json", merged); err != nil {
 		return nil, err
 	}
 	if err := bucket.Delete(ctx, r.opts.Bucket, objects...); err != nil { // The next save merges them again.

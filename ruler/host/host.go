@@ -236,24 +236,15 @@ func ReadObject(ctx context.Context, bkt objstore.BucketReader, name string, lim
 	return bucket.ReadObject(ctx, bkt, name, limit)
 }
 
-// WriteObject stores v in the current format. The caller must have read the object; see ReplaceObject.
-func WriteObject(ctx context.Context, bkt objstore.Bucket, name string, v any) error {
-	data, err := format.Marshal(v)
-	if err != nil {
-		return err
-	}
-	return bucket.WriteObject(ctx, bkt, name, data)
-}
-
-// ReplaceObject is WriteObject for an object that the caller has not read, within BucketTimeout. It refuses to
-// overwrite an object in the format of a newer release.
+// ReplaceObject is format.WriteObject for an object that the caller has not read, within BucketTimeout. It refuses
+// to overwrite an object in the format of a newer release.
 func ReplaceObject(ctx context.Context, bkt objstore.Bucket, name string, v any) error {
 	ctx, cancel := WithBucketTimeout(ctx)
 	defer cancel()
 	if err := format.CheckObjects(ctx, bkt, name); err != nil {
 		return err
 	}
-	return WriteObject(ctx, bkt, name, v)
+	return format.WriteObject(ctx, bkt, name, v)
 }
 
 // DeleteObjects deletes objects within BucketTimeout, unless one of them has the format of a newer release.

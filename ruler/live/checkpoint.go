@@ -193,7 +193,7 @@ func (r *Runner) save(ctx context.Context, force bool) {
 		return
 	}
 
-	if err := host.WriteObject(writeCtx, r.host.Bucket, checkpointPrefix+r.id, c); err != nil {
+	if err := format.WriteObject(writeCtx, r.host.Bucket, checkpointPrefix+r.id, c); err != nil {
 		r.host.Fail(ctx, "checkpoint", "failed to write rule group checkpoint", err, "group", r.id)
 		return
 	}

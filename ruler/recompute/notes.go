@@ -86,7 +86,7 @@ func (s Notes) update(ctx context.Context, tenant string, change func([]Note) []
 	if slices.Equal(notes, old) {
 		return nil
 	}
-	return host.WriteObject(ctx, s.host.Bucket, notesObject(tenant), storedNotes{Notes: notes})
+	return format.WriteObject(ctx, s.host.Bucket, notesObject(tenant), storedNotes{Notes: notes})
 }
 
 func (s Notes) add(ctx context.Context, tenant string, added []Note) error {
