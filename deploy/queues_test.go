@@ -17,7 +17,7 @@ import (
 	"go.yaml.in/yaml/v3"
 
 	"github.com/varvedb/varve/gpu"
-	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
 )
 
 var update = flag.Bool("update", false, "rewrite the pattern of the GPU model's inputs in the examples")
@@ -30,7 +30,7 @@ func modelInputs(t *testing.T) []string {
 
 // The pattern is exact, because a single refused series of another metric would block the queue of the inputs.
 func TestExamplePatternsAreCurrent(t *testing.T) {
-	pattern := rules.AnyOf(modelInputs(t))
+	pattern := series.AnyOf(modelInputs(t))
 	alternatives := regexp.MustCompile(`[\w:|]*DCGM_\w+\|[\w:|]+`)
 	for _, file := range []string{
 		"examples/alloy/config.alloy",

@@ -15,6 +15,7 @@ import (
 	"github.com/varvedb/varve/gpu/source"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
 )
 
 // UnmergedPair describes senders that look like an HA pair, but are not deduplicated.
@@ -95,7 +96,7 @@ func (d *doctor) scrapesByGPU(presence *source.Read) map[string]promql.Matrix {
 		for _, example := range examples {
 			values = append(values, example.Get(name))
 		}
-		input = append(slices.Clip(input), labels.MustNewMatcher(labels.MatchRegexp, name, rules.AnyOf(sortedSet(values))))
+		input = append(slices.Clip(input), labels.MustNewMatcher(labels.MatchRegexp, name, series.AnyOf(sortedSet(values))))
 	}
 	byGPU := map[string]promql.Matrix{}
 	for _, s := range d.sampleTimes(input, source.Lookback) {

@@ -40,7 +40,7 @@ func (p *HAPartners) Record(
 			return err
 		}
 		for _, s := range servers {
-			key := sender{cluster: p.clusterOf(s.Metric), server: s.Metric.Get(label)}
+			key := sender{cluster: source.First(s.Metric.Get, p.clusterLabels), server: s.Metric.Get(label)}
 			partners[key] = max(partners[key], s.Floats[0].F) // PromQL's max returns only floats.
 		}
 	}
@@ -63,13 +63,4 @@ func (p *HAPartners) expr(label string) string {
 	up := fmt.Sprintf(`up{%q!=""}`, label)
 	return fmt.Sprintf("max by (%s) (0 * %s + ignoring (%q) group_left () count without (%[3]q) (%[2]s)) - 1",
 		by, up, label)
-}
-
-func (p *HAPartners) clusterOf(ls rules.LabelReader) string {
-	for _, name := range p.clusterLabels {
-		if cluster := ls.Get(name); cluster != "" {
-			return cluster
-		}
-	}
-	return ""
 }

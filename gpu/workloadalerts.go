@@ -12,6 +12,7 @@ import (
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/gpu/output"
 	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
 )
 
 // metricWorkloadAlerts is 1 for each firing hardware alert and each workload that holds the hardware. The start of the
@@ -106,7 +107,7 @@ func readHolders(
 	dropped = slices.DeleteFunc(dropped, func(name string) bool { return name == label })
 	for batch := range slices.Chunk(names, namesPerQuery) {
 		expr := fmt.Sprintf(`group without (%s) (%s{workload!="", %s=~%q})`,
-			strings.Join(dropped, ", "), ledger.GPUSeconds, label, rules.AnyOf(batch))
+			strings.Join(dropped, ", "), ledger.GPUSeconds, label, series.AnyOf(batch))
 		// With the usual lookback, a former holder whose series has ended without a stale marker would match too.
 		m, err := readExactly(ctx, query, expr, step)
 		if err != nil {

@@ -20,6 +20,7 @@ import (
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/outofrange"
 	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
 )
 
 // Where Thanos has no raw samples left, its downsampled blocks become estimated aggregates; see
@@ -243,7 +244,7 @@ func metricSelector(imported []string, day *catalog.Period) block.Selector {
 	case len(imported) <= maxListedMetrics:
 		return block.Selector(rules.Named(imported...))
 	case len(others) <= maxListedMetrics:
-		return block.Selector{labels.MustNewMatcher(labels.MatchNotRegexp, model.MetricNameLabel, rules.AnyOf(others))}
+		return block.Selector{labels.MustNewMatcher(labels.MatchNotRegexp, model.MetricNameLabel, series.AnyOf(others))}
 	}
 	return nil
 }

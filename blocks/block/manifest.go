@@ -325,8 +325,11 @@ func (m *Manifest) IsDeduplicatedBy(replicaLabels []string) bool {
 		return false
 	}
 	// The query must ignore every label that the block has removed, or left out of its series IDs.
-	return isSubset(m.RemovedReplicaLabels, replicaLabels) && isSubset(m.SingleReplicaLabels, replicaLabels)
+	return isSubset(m.RemovedReplicaLabels, replicaLabels) && m.IDsOmitOnly(replicaLabels)
 }
+
+// IDsOmitOnly reports whether the block's series IDs omit no labels other than the given ones.
+func (m *Manifest) IDsOmitOnly(names []string) bool { return isSubset(m.SingleReplicaLabels, names) }
 
 // HasRemovedReplicas reports whether HA deduplication has removed replica labels. Such a block no longer has the
 // samples of each replica, so it cannot be deduplicated in another way.

@@ -3,9 +3,7 @@ package retention
 import (
 	"fmt"
 	"math"
-	"regexp"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/cespare/xxhash/v2"
@@ -16,6 +14,7 @@ import (
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/series"
 )
 
 // pastRetention reports whether data of a resolution that ends at to (Unix ms) is older than its retention period.
@@ -127,11 +126,7 @@ func matchAtLeast(metrics []string) *labels.Matcher {
 	if len(metrics) > maxListedMetrics {
 		return labels.MustNewMatcher(labels.MatchRegexp, model.MetricNameLabel, ".*")
 	}
-	quoted := make([]string, len(metrics))
-	for i, name := range metrics {
-		quoted[i] = regexp.QuoteMeta(name)
-	}
-	return labels.MustNewMatcher(labels.MatchRegexp, model.MetricNameLabel, strings.Join(quoted, "|"))
+	return labels.MustNewMatcher(labels.MatchRegexp, model.MetricNameLabel, series.AnyOf(metrics))
 }
 
 // ExpiredByRule returns one filter per rule, hiding the series of m that expire under that rule once its period has

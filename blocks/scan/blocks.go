@@ -88,7 +88,7 @@ func (s *selection) find(ranges []Range) error {
 		// A series ID starts with its shard key (see encoding.ID), so the lookup can select a shard by the stored IDs.
 		// That fails if the request ignores a label of the key, or if the block's IDs omit a label that the request
 		// keeps.
-		if !slices.ContainsFunc(s.req.ReplicaLabels, encoding.IsShardLabel) && r.storedWith(s.req.ReplicaLabels) {
+		if !slices.ContainsFunc(s.req.ReplicaLabels, encoding.IsShardLabel) && r.IDsOmitOnly(s.req.ReplicaLabels) {
 			ranges[i].shard = s.req.Shard
 		}
 		lookupAppliesShard := ranges[i].shard == s.req.Shard // Otherwise, identify has to filter the full list.
@@ -126,21 +126,11 @@ func (s *selection) find(ranges []Range) error {
 	return nil
 }
 
-// storedWith reports whether the block's IDs omit no labels other than the given ones.
-func (sr *Range) storedWith(replicaLabels []string) bool {
-	for _, name := range sr.SingleReplicaLabels {
-		if !slices.Contains(replicaLabels, name) {
-			return false
-		}
-	}
-	return true
-}
-
 // hasIDsOf reports whether the block's stored IDs are those that identity defines.
 func (sr *Range) hasIDsOf(identity source.Identity) bool {
 	replicaLabels := sr.Deduplicable(identity.ReplicaLabels)
 	isRenamed := func(pair [2]string) bool { return slices.Contains(sr.Labels, pair[0]) }
-	return sr.storedWith(replicaLabels) && !sr.HasHAReplicas(replicaLabels) &&
+	return sr.IDsOmitOnly(replicaLabels) && !sr.HasHAReplicas(replicaLabels) &&
 		!slices.ContainsFunc(identity.Renames, isRenamed)
 }
 

@@ -62,9 +62,12 @@ func valueIn(list []labels.Label, name string) string {
 }
 
 // First returns the first of the labels that the set has.
-func (s *LabelSet) First(names []string) string {
+func (s *LabelSet) First(names []string) string { return First(s.Get, names) }
+
+// First returns the first value that get has for any of the label names.
+func First(get func(name string) string, names []string) string {
 	for _, name := range names {
-		if v := s.Get(name); v != "" {
+		if v := get(name); v != "" {
 			return v
 		}
 	}

@@ -12,6 +12,7 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 
 	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
 )
 
 // The signals that have a meaning to the model.
@@ -196,7 +197,7 @@ func changedTargets(
 	for _, s := range m {
 		targets = append(targets, s.Metric.Get(model.InstanceLabel))
 	}
-	only, _ := labels.NewMatcher(labels.MatchRegexp, model.InstanceLabel, rules.AnyOf(targets))
+	only, _ := labels.NewMatcher(labels.MatchRegexp, model.InstanceLabel, series.AnyOf(targets))
 	return only, len(m) > 0
 }
 

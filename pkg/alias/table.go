@@ -9,7 +9,6 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/grafana/regexp"
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/util/annotations"
@@ -136,13 +135,9 @@ func Parse(specs []string) (pairs []Pair, err error) {
 
 // Matchers returns a copy of matchers in which the metric name matchers are replaced by one that matches any of names.
 func Matchers(matchers []*labels.Matcher, names []string) []*labels.Matcher {
-	quoted := make([]string, len(names))
-	for i, name := range names {
-		quoted[i] = regexp.QuoteMeta(name)
-	}
 	isName := func(m *labels.Matcher) bool { return m.Name == model.MetricNameLabel }
 	out := slices.DeleteFunc(slices.Clone(matchers), isName)
-	return append(out, labels.MustNewMatcher(labels.MatchRegexp, model.MetricNameLabel, strings.Join(quoted, "|")))
+	return append(out, labels.MustNewMatcher(labels.MatchRegexp, model.MetricNameLabel, series.AnyOf(names)))
 }
 
 // Annotation returns the PromQL info annotation that tells the user that the result for metric includes alias.

@@ -1,9 +1,7 @@
 package rules
 
 import (
-	"regexp"
 	"slices"
-	"strings"
 
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
@@ -20,30 +18,14 @@ func Named(names ...string) Selector {
 	if len(names) == 1 {
 		return Selector{labels.MustNewMatcher(labels.MatchEqual, model.MetricNameLabel, names[0])}
 	}
-	return Selector{labels.MustNewMatcher(labels.MatchRegexp, model.MetricNameLabel, AnyOf(names))}
-}
-
-// AnyOf returns the pattern of a matcher that accepts exactly the given values.
-func AnyOf(values []string) string {
-	quoted := make([]string, len(values))
-	for i, v := range values {
-		quoted[i] = regexp.QuoteMeta(v)
-	}
-	return strings.Join(quoted, "|")
+	return Selector{labels.MustNewMatcher(labels.MatchRegexp, model.MetricNameLabel, series.AnyOf(names))}
 }
 
 // String returns the selector in PromQL syntax.
 func (s Selector) String() string { return (&parser.VectorSelector{LabelMatchers: s}).String() }
 
 // Matches reports whether s selects a series.
-func (s Selector) Matches(ls labels.Labels) bool {
-	for _, m := range s {
-		if !m.Matches(ls.Get(m.Name)) {
-			return false
-		}
-	}
-	return true
-}
+func (s Selector) Matches(ls labels.Labels) bool { return labels.Selector(s).Matches(ls) }
 
 // Overlaps reports whether a series may match both selectors.
 func (s Selector) Overlaps(o Selector) bool { return !series.Disjoint(s, o) }

@@ -1,7 +1,9 @@
 package series
 
 import (
+	"regexp"
 	"slices"
+	"strings"
 
 	"github.com/prometheus/prometheus/model/labels"
 )
@@ -34,4 +36,13 @@ func PossibleValues(m *labels.Matcher) []string {
 		return m.SetMatches()
 	}
 	return nil
+}
+
+// AnyOf returns the pattern of a matcher that accepts exactly the given values.
+func AnyOf(values []string) string {
+	quoted := make([]string, len(values))
+	for i, v := range values {
+		quoted[i] = regexp.QuoteMeta(v)
+	}
+	return strings.Join(quoted, "|")
 }

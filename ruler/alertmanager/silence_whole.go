@@ -13,6 +13,7 @@ import (
 	"github.com/prometheus/prometheus/promql"
 
 	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/ruler/host"
 )
 
@@ -116,7 +117,7 @@ func (t *silencer) matchPlace(
 	} else if cluster != "" {
 		inCluster = orAbsent("cluster", cluster)
 	}
-	names := allRulesPrefix + rules.AnyOf(slices.Sorted(maps.Keys(t.alertNames)))
+	names := allRulesPrefix + series.AnyOf(slices.Sorted(maps.Keys(t.alertNames)))
 	matchers := []silenceMatcher{
 		equality(tenantLabel, t.tenantValue),
 		{Name: model.AlertNameLabel, Value: names, IsRegex: true, IsEqual: true},

@@ -10,6 +10,7 @@ import (
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
 )
 
 type gpuMetricsCmd struct {
@@ -73,12 +74,12 @@ func (c *gpuMetricsCmd) render(names []string, files *tenantFiles) string {
 	const keepRule = "%s:\n  - {action: keep, source_labels: [__name__], regex: %q}"
 	switch c.Format {
 	case "regex":
-		return rules.AnyOf(names)
+		return series.AnyOf(names)
 	case "prometheus":
-		return fmt.Sprintf(keepRule, "write_relabel_configs", rules.AnyOf(names))
+		return fmt.Sprintf(keepRule, "write_relabel_configs", series.AnyOf(names))
 	case "varve":
 		// Varve also relabels what the tenant's rules record.
-		named := rules.AnyOf(slices.Concat(names, files.recordedMetrics()))
+		named := series.AnyOf(slices.Concat(names, files.recordedMetrics()))
 		return fmt.Sprintf(keepRule, "metric_relabel_configs", named)
 	default:
 		return strings.Join(names, "\n")

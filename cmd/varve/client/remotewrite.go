@@ -8,8 +8,8 @@ import (
 	"text/template"
 
 	"github.com/varvedb/varve/cmd/varve/cli"
-	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/secret"
+	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
@@ -108,7 +108,7 @@ func (c *remoteWriteCmd) Run(e cli.Env) error {
 		"Credentials": c.Credentials,
 		"Tenant":      c.Tenant,
 		"Queues": []queue{
-			{Name: "varve-gpu", Action: "keep", Regex: fmt.Sprintf("&gpu_inputs %q", rules.AnyOf(names))},
+			{Name: "varve-gpu", Action: "keep", Regex: fmt.Sprintf("&gpu_inputs %q", series.AnyOf(names))},
 			{Name: "varve-other", Action: "drop", Regex: "*gpu_inputs"},
 		},
 	})

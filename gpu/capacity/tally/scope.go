@@ -12,7 +12,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/gpu/ledger"
-	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
@@ -154,7 +154,7 @@ func InState(states ...string) string {
 
 // IsOneOf returns a matcher for some values of a label.
 func IsOneOf(label string, values []string) string {
-	return fmt.Sprintf("%s=~%q", label, rules.AnyOf(values))
+	return fmt.Sprintf("%s=~%q", label, series.AnyOf(values))
 }
 
 // FirstProvisional returns the first time from start to end that is in the report and in one of its evaluation gaps, or
