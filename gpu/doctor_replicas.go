@@ -96,7 +96,8 @@ func (d *doctor) scrapesByGPU(presence *source.Read) map[string]promql.Matrix {
 		for _, example := range examples {
 			values = append(values, example.Get(name))
 		}
-		input = append(slices.Clip(input), labels.MustNewMatcher(labels.MatchRegexp, name, series.AnyOf(sortedSet(values))))
+		matcher := labels.MustNewMatcher(labels.MatchRegexp, name, series.AnyOf(sortedSet(values)))
+		input = append(slices.Clip(input), matcher)
 	}
 	byGPU := map[string]promql.Matrix{}
 	for _, s := range d.sampleTimes(input, source.Lookback) {

@@ -202,7 +202,7 @@ func (r *restorer) prepare(
 			// No exemption is needed if the deletion is completed and no live block lists it.
 			if t.State.Active() || live.haveSource(t.ID) {
 				exemptions = append(exemptions, t.ID)
-				// The token stands for the revived samples. A repeated restore gets the same one, and finds nothing to do.
+				// This stands for the revived samples. A repeated restore gets the same one, and has nothing to do.
 				tokens = append(tokens, block.RepeatableToken(fmt.Append(nil, t.ID, catalog.Refs(saved...))))
 			}
 		}

@@ -12,7 +12,7 @@ type span struct{ min, max float64 }
 // device lacks, such as the power of an MI250's second die.
 const positive = math.SmallestNonzeroFloat64
 
-// MaxRatio is the highest reading of a ratio. It is above 1, because a ratio of sampled hardware counters can overshoot.
+// MaxRatio is the highest reading. It is above 1, because a ratio of sampled hardware counters can overshoot.
 const MaxRatio = 1.1
 
 // units has the ranges of fields by the end of their names. The first match counts. The bounds are far beyond current
