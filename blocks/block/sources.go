@@ -34,7 +34,9 @@ func SortSources(ids []ulid.ULID) []ulid.ULID {
 func UploadSources(b tsdb.BlockMeta) []ulid.ULID { return b.Compaction.Sources }
 
 // AddSources adds to the sources of m. It does not affect the manifest that m may be a copy of.
-func (m *Manifest) AddSources(ids ...ulid.ULID) { m.Sources = SortSources(slices.Concat(m.Sources, ids)) }
+func (m *Manifest) AddSources(ids ...ulid.ULID) {
+	m.Sources = SortSources(slices.Concat(m.Sources, ids))
+}
 
 // RecordApplied notes that the samples that the tombstones mask are left out of m.
 func (m *Manifest) RecordApplied(tombstones []*Tombstone) {
@@ -74,7 +76,9 @@ func ImportKeys(ids []ulid.ULID) []ulid.ULID {
 }
 
 // NewToken returns a source that no block has.
-func NewToken(now time.Time) ulid.ULID { return ulid.MustNew(ulid.Timestamp(now), ulid.DefaultEntropy()) }
+func NewToken(now time.Time) ulid.ULID {
+	return ulid.MustNew(ulid.Timestamp(now), ulid.DefaultEntropy())
+}
 
 // RepeatableToken returns a source that only the same work yields again. It has no timestamp, so it delays no merge.
 func RepeatableToken(work []byte) (id ulid.ULID) {
@@ -132,4 +136,3 @@ func NewestTime(sources []ulid.ULID, limit int64) (newest int64) {
 	}
 	return newest
 }
-
