@@ -1,17 +1,18 @@
 package distributor
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"sync/atomic"
 	"time"
 
-	"golang.org/x/sync/errgroup"
 	"golang.org/x/sync/semaphore"
 	"golang.org/x/sync/singleflight"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -78,19 +79,12 @@ func (d *Distributor) LoadTombstones(ctx context.Context) {
 // readAllCatalogs reads the catalog of every tenant that it can list, so that Catalog.LastSeen returns it afterward.
 func (d *Distributor) readAllCatalogs(ctx context.Context) error {
 	tenants, listErr := d.catalog.Tenants(ctx)
-	var reads errgroup.Group
-	reads.SetLimit(maxConcurrentLoads)
-	for _, tenant := range tenants {
-		reads.Go(func() error {
-			_, err := d.catalog.Read(ctx, tenant)
-			return err
-		})
-	}
-	readErr := reads.Wait()
+	readErrs := make([]error, len(tenants))
+	loop.All(maxConcurrentLoads, tenants, func(i int, tenant string) { _, readErrs[i] = d.catalog.Read(ctx, tenant) })
 	if listErr != nil {
 		return listErr
 	}
-	return readErr
+	return cmp.Or(readErrs...)
 }
 
 // Ready returns an error until LoadTombstones has returned, or has taken maxStartupWait.

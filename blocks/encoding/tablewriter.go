@@ -78,12 +78,7 @@ func WriteTable(out io.Writer, ids []ID, names []string, rowLabels func(row int)
 	w.writeIndex(ids)
 	w.meta.Version = 1
 	w.meta.Schema = tableSchema()
-	footer, err := thrift.Marshal(new(thrift.CompactProtocol), &w.meta)
-	w.out.writeFooter(footer, magic)
-	if err != nil {
-		return err
-	}
-	return w.out.err
+	return w.out.endParquet(&w.meta)
 }
 
 type tableWriter struct {

@@ -1,6 +1,7 @@
 package encoding
 
 import (
+	"cmp"
 	"encoding/binary"
 	"errors"
 	"io"
@@ -64,6 +65,13 @@ func (c *countingWriter) Write(p []byte) (int, error) {
 func (c *countingWriter) writeFooter(metadata []byte, magic string) {
 	footer := binary.LittleEndian.AppendUint32(metadata, uint32(len(metadata)))
 	c.write(append(footer, magic...))
+}
+
+// endParquet writes the footer of a Parquet file, and returns the first error of the whole file.
+func (c *countingWriter) endParquet(meta *format.FileMetaData) error {
+	footer, err := thrift.Marshal(new(thrift.CompactProtocol), meta)
+	c.writeFooter(footer, magic)
+	return cmp.Or(err, c.err)
 }
 
 const magic = "PAR1"
@@ -273,10 +281,5 @@ func (w *Writer) Close() error {
 		w.meta.Schema = append(w.meta.Schema, element)
 		w.meta.ColumnOrders = append(w.meta.ColumnOrders, format.ColumnOrder{Value: &format.TypeDefinedOrder{}})
 	}
-	footer, err := thrift.Marshal(new(thrift.CompactProtocol), &w.meta)
-	w.out.writeFooter(footer, magic)
-	if err != nil {
-		return err
-	}
-	return w.out.err
+	return w.out.endParquet(&w.meta)
 }
