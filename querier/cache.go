@@ -6,24 +6,21 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/prometheus/prometheus/promql"
-
 	"github.com/varvedb/varve/blocks/versions"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/querier/cache"
 )
 
-// withCache puts the results cache in front of engine, unless it is disabled.
-func (q *Querier) withCache(engine promql.QueryEngine) promql.QueryEngine {
+// newCache returns the results cache, or nil if it is disabled.
+func newCache(q *Querier) *cache.Cache {
 	if q.cfg.CacheBytes == 0 {
-		return engine
+		return nil
 	}
-	cached := cache.Wrap(engine, cache.Options{
-		MaxBytes: q.cfg.CacheBytes, Source: cacheSource{q}, Parser: q.parser, LookbackDelta: q.cfg.LookbackDelta,
-		Now: q.opts.Now, Registerer: q.opts.Registerer,
+	c := cache.New(cache.Options{
+		MaxBytes: q.cfg.CacheBytes, Source: cacheSource{q}, Now: q.opts.Now, Registerer: q.opts.Registerer,
 	})
-	q.opts.Memory.AddCache(cached.Size)
-	return cached
+	q.opts.Memory.AddCache(c.Size)
+	return c
 }
 
 // cacheSource implements cache.Source.

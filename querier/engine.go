@@ -2,6 +2,7 @@ package querier
 
 import (
 	"context"
+	"fmt"
 	"runtime"
 	"time"
 
@@ -12,26 +13,24 @@ import (
 	"github.com/prometheus/prometheus/util/stats"
 
 	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/promparser"
 	"github.com/varvedb/varve/pkg/querystats"
 	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/usage"
+	"github.com/varvedb/varve/querier/cache"
 	"github.com/varvedb/varve/querier/exec"
 	"github.com/varvedb/varve/querier/plan"
 	"github.com/varvedb/varve/querier/split"
 	"github.com/varvedb/varve/querier/steps"
 )
 
-// A query runs in three layers. evaluate applies the timeout, and splits a large query among queriers (split.go).
-// execLocally runs it in this process, as one or more attempts. Each attempt plans and executes the whole query, on
-// optimistic assumptions: for example, that aggregates give the exact result. If one of them proves wrong, the attempt
-// fails and records a hint (scans.go), and the next does without that assumption.
-
-// engine implements promql.QueryEngine with plans and the executor. Prometheus' engine parses and validates queries,
-// and evaluates the nodes of a plan that have no operator.
+// engine implements promql.QueryEngine with plans and the executor. The package comment has the path of a query.
 type engine struct {
-	prometheus *promql.Engine
-	cfg        Config
-	metrics    *metrics
-	splitter   *splitter // may be nil
+	prometheus *promql.Engine // evaluates the nodes of a plan that have no operator
+	parser     parser.Parser
+	stores     *stores
+	splitter   *splitter    // may be nil
+	cache      *cache.Cache // may be nil
 
 	checkLength func(ctx context.Context, millis float64) error
 	// wrap, if set, returns the storage that queries read in place of the querier's own. See rules.Query.Wrap.
@@ -40,57 +39,99 @@ type engine struct {
 }
 
 func (e engine) NewInstantQuery(
-	ctx context.Context, q storage.Queryable, opts promql.QueryOpts, qs string, ts time.Time,
+	ctx context.Context, data storage.Queryable, opts promql.QueryOpts, text string, at time.Time,
 ) (promql.Query, error) {
-	return e.newQuery(ctx, q, opts, func() (promql.Query, error) {
-		return e.prometheus.NewInstantQuery(ctx, q, opts, qs, ts)
-	})
+	return e.NewRangeQuery(ctx, data, opts, text, at, at, 0)
 }
 
 func (e engine) NewRangeQuery(
-	ctx context.Context, q storage.Queryable, opts promql.QueryOpts, qs string, start, end time.Time, step time.Duration,
+	ctx context.Context, data storage.Queryable, opts promql.QueryOpts, text string,
+	start, end time.Time, step time.Duration,
 ) (promql.Query, error) {
-	return e.newQuery(ctx, q, opts, func() (promql.Query, error) {
-		return e.prometheus.NewRangeQuery(ctx, q, opts, qs, start, end, step)
-	})
-}
-
-func (e engine) newQuery(
-	ctx context.Context, q storage.Queryable, opts promql.QueryOpts, parse func() (promql.Query, error),
-) (promql.Query, error) {
-	parsed, err := parse()
+	expr, err := e.parser.ParseExpr(text)
 	if err != nil {
 		return nil, err
 	}
-	statement := parsed.Statement().(*parser.EvalStmt)
-	if err := checkStatement(statement); err != nil {
+	parsed := plan.Query{Text: text, StartTimestamps: e.stores.cfg.StartTimestamps, EvalStmt: parser.EvalStmt{
+		Expr: expr, Start: start, End: end, Interval: step, LookbackDelta: e.stores.cfg.LookbackDelta,
+	}}
+	if opts != nil && opts.LookbackDelta() > 0 {
+		parsed.LookbackDelta = opts.LookbackDelta()
+	}
+	if opts != nil && opts.UseStartTimestamps() != nil {
+		parsed.StartTimestamps = *opts.UseStartTimestamps()
+	}
+
+	q, err := e.newQuery(ctx, data, parsed)
+	if err != nil {
 		return nil, err
 	}
-	if err := e.checkLength(ctx, queryMillis(statement, e.cfg.LookbackDelta)); err != nil {
+	e.stores.recordRead(ctx, usage.AppendSelectors(nil, q.statement)...)
+	return q, nil
+}
+
+// newQuery validates a whole query or a piece of one. It does not modify parsed.Expr, which all pieces share.
+func (e engine) newQuery(ctx context.Context, data storage.Queryable, parsed plan.Query) (_ *query, err error) {
+	q := &query{e: e, queryable: data, parsed: parsed}
+	if kind := parsed.Expr.Type(); !q.isInstant() && kind != parser.ValueTypeVector && kind != parser.ValueTypeScalar {
+		return nil, fmt.Errorf("invalid expression type %q for range query, must be Scalar or instant Vector",
+			parser.DocumentedType(kind))
+	}
+	prepared := parsed
+	prepared.Expr, err = promql.PreprocessExpr(promparser.Copy(parsed.Expr), parsed.Start, parsed.End, parsed.Interval)
+	if err != nil {
+		return nil, err
+	}
+	if q.Query, q.statement, err = e.newPrometheusQuery(ctx, data, prepared); err != nil {
+		return nil, err
+	}
+	if err := checkStatement(q.statement); err != nil {
+		return nil, err
+	}
+	if err := e.checkLength(ctx, queryMillis(q.statement, e.stores.cfg.LookbackDelta)); err != nil {
 		return nil, err
 	}
 
-	result := &query{Query: parsed, e: e, queryable: q, parse: parse, startTimestamps: e.cfg.StartTimestamps}
-	if own, ok := q.(queryable); ok { // Scans read the querier's own storage directly, not through Prometheus' interfaces.
-		result.stores = own.stores
+	// Scans read the querier's own storage directly, not through Prometheus' interfaces.
+	if own, ok := data.(queryable); ok {
+		q.stores = own.stores
 	}
-	if opts != nil && opts.UseStartTimestamps() != nil {
-		result.startTimestamps = *opts.UseStartTimestamps()
+	q.canceled, q.cancel = context.WithCancel(context.Background())
+	return q, nil
+}
+
+// placeholderParser keeps Prometheus' engine from parsing. That engine accepts only text, so it gets a placeholder for
+// the syntax tree, which newPrometheusQuery replaces.
+type placeholderParser struct{ promparser.Parser }
+
+func (placeholderParser) ParseExpr(string) (parser.Expr, error) { return &parser.NumberLiteral{}, nil }
+
+// newPrometheusQuery returns a query of Prometheus' engine and its statement. prepared.Expr must be preprocessed.
+func (e engine) newPrometheusQuery(
+	ctx context.Context, data storage.Queryable, prepared plan.Query,
+) (promql.Query, *parser.EvalStmt, error) {
+	opts := promql.NewPrometheusQueryOpts(false, prepared.LookbackDelta, &prepared.StartTimestamps)
+	q, err := e.prometheus.NewRangeQuery(ctx, data, opts, prepared.Text, prepared.Start, prepared.End, prepared.Interval)
+	if err != nil {
+		return nil, nil, err
 	}
-	result.canceled, result.cancel = context.WithCancel(context.Background())
-	return result, nil
+	statement := q.Statement().(*parser.EvalStmt)
+	statement.Expr = prepared.Expr
+	return q, statement, nil
 }
 
 // query implements promql.Query.
 type query struct {
-	promql.Query    // never executed; it supplies the statement and holds the statistics
-	e               engine
-	queryable       storage.Queryable
-	stores          *stores // nil unless queryable is the querier's own
-	parse           func() (promql.Query, error)
-	startTimestamps bool
-	tasks           []split.Task // nil unless the query is split
-	splitReason     string       // why the query is split or not; empty outside a cluster
+	promql.Query // never executed; it holds the statement and the statistics
+	// Neither syntax tree is ever modified. That of statement has start() and the like resolved for this time range.
+	parsed    plan.Query
+	statement *parser.EvalStmt
+
+	e           engine
+	queryable   storage.Queryable
+	stores      *stores      // nil unless queryable is the querier's own
+	tasks       []split.Task // nil unless the query is split
+	splitReason string       // why the query is split or not; empty outside a cluster
 	// run, if set, replaces exec.Execution.Run, in order to evaluate or to merge the shards of a split query.
 	run func(context.Context, *exec.Execution, *plan.Node) promql.Result
 
@@ -100,7 +141,30 @@ type query struct {
 
 func (q *query) Cancel() { q.cancel() }
 
+// Exec runs the query. Its statistics cover only an evaluation without cached steps.
 func (q *query) Exec(ctx context.Context) *promql.Result {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	stopWatching := context.AfterFunc(q.canceled, cancel)
+	defer stopWatching()
+	if q.e.cache == nil || q.isInstant() {
+		return q.execUncached(ctx)
+	}
+	return q.e.cache.Evaluate(ctx, cache.Query{Query: q.parsed, Whole: q.execUncached, Piece: q.execBetween})
+}
+
+// execBetween runs the steps from start to end as a query of their own.
+func (q *query) execBetween(ctx context.Context, start, end time.Time) *promql.Result {
+	parsed := q.parsed
+	parsed.Start, parsed.End = start, end
+	piece, err := q.e.newQuery(ctx, q.queryable, parsed)
+	if err != nil {
+		return &promql.Result{Err: err}
+	}
+	return piece.execUncached(ctx)
+}
+
+func (q *query) execUncached(ctx context.Context) *promql.Result {
 	if e := requestOptions(ctx).explanation; e != nil {
 		return q.explain(ctx, e)
 	}
@@ -110,15 +174,13 @@ func (q *query) Exec(ctx context.Context) *promql.Result {
 
 // evaluate runs the query, on several queriers if it is large. With analyze, it also explains it.
 func (q *query) evaluate(ctx context.Context, analyze bool) (*promql.Result, *plan.Explanation) {
-	ctx, cancel := context.WithTimeout(ctx, q.e.cfg.Timeout)
+	ctx, cancel := context.WithTimeout(ctx, q.e.stores.cfg.Timeout)
 	defer cancel()
-	stopWatching := context.AfterFunc(q.canceled, cancel)
-	defer stopWatching()
 	finishStats := q.recordStats(ctx)
 	defer finishStats()
 
 	memory := budget.FromContext(ctx)
-	if subqueryBytes(q.Statement().(*parser.EvalStmt)) > memory.Limit() {
+	if subqueryBytes(q.statement) > memory.Limit() {
 		return &promql.Result{Err: asAPIError(ctx, memory.Exceeded())}, nil
 	}
 
@@ -139,12 +201,11 @@ func (q *query) evaluate(ctx context.Context, analyze bool) (*promql.Result, *pl
 // execLocally is like evaluate, but does not split the query, and leaves its timeout and errors to the caller. It makes
 // another attempt as long as a failed one adds a retry hint.
 func (q *query) execLocally(ctx context.Context, analyze bool) (*promql.Result, *plan.Explanation) {
-	parsed := q.Query
 	hints := &retryHints{}
 	for {
 		known := hints.count.Load()
-		scans := q.newScanOpener(ctx, parsed, hints, analyze)
-		result, explanation := q.attempt(ctx, parsed, scans)
+		scans := q.newScanOpener(ctx, hints, analyze)
+		result, explanation := q.attempt(ctx, scans)
 		// The attempt may have bypassed the ingesters for the bucket (see read.prefersBucket). Turning back to them is the
 		// last resort, because any other remedy is cheaper.
 		if hints.count.Load() == known {
@@ -154,20 +215,15 @@ func (q *query) execLocally(ctx context.Context, analyze bool) (*promql.Result, 
 		if result.Err == nil || !canRetry {
 			return result, explanation
 		}
-
-		var err error
-		if parsed, err = q.parse(); err != nil { // Planning modifies the statement.
-			return &promql.Result{Err: err}, nil
-		}
 	}
 }
 
-func (q *query) plan(ctx context.Context, parsed promql.Query) *plan.Node {
-	return plan.New(parsed.Statement().(*parser.EvalStmt), q.planOptions(ctx))
+func (q *query) plan(ctx context.Context) *plan.Node {
+	return plan.New(q.statement, q.planOptions(ctx))
 }
 
 func (q *query) planOptions(ctx context.Context) plan.Options {
-	opts := plan.Options{SubqueryStep: subqueryStep, StartTimestamps: q.startTimestamps}
+	opts := plan.Options{SubqueryStep: subqueryStep, StartTimestamps: q.parsed.StartTimestamps}
 	if q.stores != nil {
 		opts.ReplicaLabels = q.stores.replicaLabels(ctx)
 		opts.LabelAliases = q.stores.renamesLabels(ctx)
@@ -195,16 +251,14 @@ const sharedDivisor = 4
 
 // attempt plans and executes the query once. Only its result remains reserved, because a request can make many
 // attempts: for pieces, and after errors.
-func (q *query) attempt(
-	ctx context.Context, parsed promql.Query, scans *scanOpener,
-) (result *promql.Result, _ *plan.Explanation) {
+func (q *query) attempt(ctx context.Context, scans *scanOpener) (result *promql.Result, _ *plan.Explanation) {
 	ctx, endScope := budget.Scope(withPins(ctx, scans.pins))
 	var retained int64
 	defer func() { endScope(retained) }()
 	defer scans.close()
 	ctx, tie := withTieWarning(ctx)
 
-	root := q.plan(ctx, parsed)
+	root := q.plan(ctx)
 	// vectorize rewrites the plan to read projections where it can; see projections.go.
 	if q.run == nil && !q.isCutBySeries() { // The shards of a split query and their merge must agree on the plan.
 		root = scans.vectorize(ctx, root)
@@ -258,10 +312,10 @@ func (q *query) newEnv(ctx context.Context, scans *scanOpener) exec.Env {
 		Sink:          q.e.sink,
 		Workers:       runtime.GOMAXPROCS(0),
 		RowsPerWorker: rowsPerWorker,
-		MaxShared:     min(q.e.cfg.MaxMemory, budget.FromContext(ctx).Limit()) / sharedDivisor,
+		MaxShared:     min(q.e.stores.cfg.MaxMemory, budget.FromContext(ctx).Limit()) / sharedDivisor,
 	}
-	if q.e.cfg.tune != nil {
-		q.e.cfg.tune(&env)
+	if q.e.stores.cfg.tune != nil {
+		q.e.stores.cfg.tune(&env)
 	}
 	return env
 }
@@ -274,10 +328,7 @@ func resultBytes(r *promql.Result) int64 {
 	return steps.ResultBytes(r.Value)
 }
 
-func (q *query) isInstant() bool {
-	s := q.Statement().(*parser.EvalStmt)
-	return s.Interval == 0 && s.Start.Equal(s.End)
-}
+func (q *query) isInstant() bool { return q.parsed.Interval == 0 && q.parsed.Start.Equal(q.parsed.End) }
 
 // recordStats returns a function that records the time and the reads since the call in the query's statistics.
 // It takes differences, because the counters in ctx belong to the request, which may evaluate several queries.

@@ -9,7 +9,6 @@ import (
 
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
-	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/pkg/alias"
@@ -89,9 +88,9 @@ func (q *query) explain(ctx context.Context, e *Explanation) (result *promql.Res
 // blocks the query would read.
 func (q *query) planScans(ctx context.Context) (*promql.Result, *plan.Explanation) {
 	q.tasks, q.splitReason = q.e.splitter.split(ctx, q)
-	root := q.plan(ctx, q.Query)
+	root := q.plan(ctx)
 	firstAttempt := &retryHints{} // No earlier attempt has failed.
-	scans := q.newScanOpener(ctx, q.Query, firstAttempt, false /* analyze */)
+	scans := q.newScanOpener(ctx, firstAttempt, false /* analyze */)
 	defer scans.close()
 	scans.planOnly = true
 	// If the query is split among queriers by series, its tasks refer to nodes by numbers that vectorizing would
@@ -209,7 +208,7 @@ func (o *scanOpener) describeFallback(n *plan.Node) (lines []string) {
 	if len(selectors) == 0 {
 		return nil
 	}
-	mint, maxt := n.FallbackBounds(o.q.Statement().(*parser.EvalStmt).LookbackDelta)
+	mint, maxt := n.FallbackBounds(o.q.statement.LookbackDelta)
 	for _, matchers := range selectors {
 		sc := plan.Select(matchers, o.usages.Of(matchers), o.q.stores.replicaLabels(o.ctx))
 		sc.UsedLabels.All = true

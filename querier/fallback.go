@@ -9,7 +9,6 @@ import (
 	"github.com/prometheus/prometheus/model/histogram"
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
-	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/util/stats"
@@ -24,7 +23,7 @@ import (
 func (o *scanOpener) fallback(ctx context.Context, call exec.EngineCall) *promql.Result {
 	q := o.q
 	if call.Reason != "" {
-		q.e.metrics.fallbacks.WithLabelValues(call.Reason).Inc()
+		q.e.stores.metrics.fallbacks.WithLabelValues(call.Reason).Inc()
 	}
 
 	var selectors storage.Queryable = &storage.MockQueryable{MockQuerier: storage.NoopQuerier()}
@@ -35,26 +34,23 @@ func (o *scanOpener) fallback(ctx context.Context, call exec.EngineCall) *promql
 			selectors = queryable{stores: q.stores, usage: o.usages.Of}
 		}
 	}
-	lookback := q.Statement().(*parser.EvalStmt).LookbackDelta
-	opts := promql.NewPrometheusQueryOpts(false, lookback, &q.startTimestamps)
-	steps := call.Steps
-	start, end := time.UnixMilli(steps.Start), time.UnixMilli(steps.End)
-	step := time.Duration(steps.Step) * time.Millisecond
+	node := q.parsed
+	node.Expr = call.Expr
+	node.Start, node.End = time.UnixMilli(call.Steps.Start), time.UnixMilli(call.Steps.End)
+	node.Interval = time.Duration(call.Steps.Step) * time.Millisecond
 	// The engine takes a statement with a single time and no step for an instant query.
-	if steps.Start == steps.End {
-		step = 0
+	if call.Steps.Start == call.Steps.End {
+		node.Interval = 0
 	}
-	meter := &engineMeter{Queryable: selectors, call: call, lookback: lookback, budget: budget.FromContext(ctx)}
+	meter := &engineMeter{
+		Queryable: selectors, call: call, lookback: q.statement.LookbackDelta, budget: budget.FromContext(ctx),
+	}
 	defer meter.release()
-
-	// The engine only accepts text, so replace the expression of a placeholder.
-	placeholder, err := q.e.prometheus.NewRangeQuery(ctx, meter, opts, "0", start, end, step)
+	evaluation, statement, err := q.e.newPrometheusQuery(ctx, meter, node)
 	if err != nil {
 		return &promql.Result{Err: err}
 	}
-	statement := placeholder.Statement().(*parser.EvalStmt)
-	statement.Expr = call.Expr
-	meter.samples = placeholder.Stats().Samples
+	meter.samples = evaluation.Stats().Samples
 
 	// Reserve for the steps of subqueries up front, so that one such as [1y:1ms] fails before the engine allocates
 	// them.
@@ -63,7 +59,7 @@ func (o *scanOpener) fallback(ctx context.Context, call exec.EngineCall) *promql
 		return &promql.Result{Err: err}
 	}
 	defer meter.budget.Release(stepBytes)
-	result := placeholder.Exec(ctx) // The query is not closed, because that would recycle the result.
+	result := evaluation.Exec(ctx) // The query is not closed, because that would recycle the result.
 	if call.ReadsStorage {
 		querystats.FromContext(ctx).Samples.Add(max(0, meter.samples.SamplesRead-call.InputSamples))
 	}

@@ -27,10 +27,10 @@ import (
 
 // newPiece returns a piece that covers the whole query.
 func (q *query) newPiece() *split.Piece {
-	s := q.Statement().(*parser.EvalStmt)
+	s := q.statement
 	return &split.Piece{
 		Query: []byte(q.String()), Start: s.Start.UnixMilli(), End: s.End.UnixMilli(), Step: s.Interval.Milliseconds(),
-		LookbackDelta: s.LookbackDelta.Milliseconds(), StartTimestamps: q.startTimestamps,
+		LookbackDelta: s.LookbackDelta.Milliseconds(), StartTimestamps: q.parsed.StartTimestamps,
 	}
 }
 
@@ -77,7 +77,11 @@ func (q *Querier) EvaluatePiece(ctx context.Context, p *split.Piece) (*split.Res
 	if err := s.catchUp(ctx, p); err != nil {
 		return nil, err
 	}
-	result, err := s.evaluate(ctx, p)
+	expr, err := q.engine.parser.ParseExpr(string(p.GetQuery()))
+	if err != nil {
+		return nil, series.Errorf(series.Internal, "prepare piece: %w", err) // The coordinator has accepted the query.
+	}
+	result, err := q.engine.evaluatePiece(ctx, p, expr)
 	if err == nil || ctx.Err() != nil || errors.Is(err, split.ErrIndivisible) {
 		return result, err
 	}
@@ -135,27 +139,19 @@ func (s *splitter) masksChanged(ctx context.Context, p *split.Piece) bool {
 	return hash != p.GetMasksHash()
 }
 
-// parsePiece returns the query of a piece. It is the inverse of query.newPiece.
-func (s *splitter) parsePiece(ctx context.Context, p *split.Piece) (promql.Query, error) {
-	lookback := time.Duration(p.GetLookbackDelta()) * time.Millisecond
-	opts := promql.NewPrometheusQueryOpts(false, lookback, new(p.GetStartTimestamps()))
-	start, end := time.UnixMilli(p.GetStart()), time.UnixMilli(p.GetEnd())
-	step := time.Duration(p.GetStep()) * time.Millisecond
-	stored := queryable{stores: s.stores}
-	if step == 0 {
-		return s.engine.NewInstantQuery(ctx, stored, opts, string(p.GetQuery()), start)
-	}
-	return s.engine.NewRangeQuery(ctx, stored, opts, string(p.GetQuery()), start, end, step)
-}
-
-// evaluate evaluates a piece in this process. The result has a matrix for each of the piece's nodes, or a single one if
-// the piece was cut by time.
-func (s *splitter) evaluate(ctx context.Context, p *split.Piece) (*split.Result, error) {
-	parsed, err := s.parsePiece(ctx, p)
+// evaluatePiece evaluates a piece in this process, given its query as parsed. The result has a matrix for each of the
+// piece's nodes, or a single one if the piece was cut by time.
+func (e engine) evaluatePiece(ctx context.Context, p *split.Piece, expr parser.Expr) (*split.Result, error) {
+	parsed := plan.Query{Text: string(p.GetQuery()), StartTimestamps: p.GetStartTimestamps(), EvalStmt: parser.EvalStmt{
+		Expr: expr, Start: time.UnixMilli(p.GetStart()), End: time.UnixMilli(p.GetEnd()),
+		Interval:      time.Duration(p.GetStep()) * time.Millisecond,
+		LookbackDelta: time.Duration(p.GetLookbackDelta()) * time.Millisecond,
+	}}
+	// The coordinator has checked the length of the whole query, or knows that it is exempt.
+	q, err := e.withoutLengthLimit().newQuery(ctx, queryable{stores: e.stores}, parsed)
 	if err != nil {
 		return nil, series.Errorf(series.Internal, "prepare piece: %w", err) // The coordinator has accepted the query.
 	}
-	q := parsed.(*query)
 	var matrices []promql.Matrix
 	bySeries := len(p.GetNodes()) > 0
 	if bySeries {
@@ -169,7 +165,7 @@ func (s *splitter) evaluate(ctx context.Context, p *split.Piece) (*split.Result,
 	result, _ := q.execLocally(ctx, false)
 	// ErrIndivisible makes the coordinator discard all pieces and evaluate the query alone. That also cures changed
 	// masks, because a single evaluation reads one version of the catalog.
-	if errors.Is(result.Err, exec.ErrNeedsAllSeries) || s.masksChanged(ctx, p) {
+	if errors.Is(result.Err, exec.ErrNeedsAllSeries) || e.splitter.masksChanged(ctx, p) {
 		return nil, split.ErrIndivisible
 	}
 	if result.Err != nil {

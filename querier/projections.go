@@ -107,12 +107,12 @@ func (o *scanOpener) finishVectors(root *plan.Node, result *promql.Result) {
 	scans := root.ProjectedScans()
 	if result.Err != nil {
 		if len(scans) > 0 && o.hints.noteVectorError(result.Err) {
-			o.q.e.metrics.vectorRestarts.Inc()
+			o.q.e.stores.metrics.vectorRestarts.Inc()
 		}
 		return
 	}
 	for _, sc := range scans {
-		o.q.e.metrics.scans.WithLabelValues("projection").Inc()
+		o.q.e.stores.metrics.scans.WithLabelValues("projection").Inc()
 		result.Warnings.Merge(o.projections[sc].annotations())
 	}
 }
@@ -148,13 +148,9 @@ func (o *scanOpener) findProjections(ctx context.Context, sc *plan.Scan) (*proje
 // projectsDays reports whether a query would read the projection of a day if it were evaluated by this querier alone.
 // The projections of today's ranges save too little beside the last hours, which several queriers can share.
 func (q *query) projectsDays(ctx context.Context) bool {
-	parsed, err := q.parse() // Planning modifies the statement.
-	if err != nil {
-		return false
-	}
-	scans := q.newScanOpener(ctx, parsed, &retryHints{}, false)
+	scans := q.newScanOpener(ctx, &retryHints{}, false)
 	scans.planOnly = true
-	root := scans.vectorize(scans.ctx, q.plan(ctx, parsed))
+	root := scans.vectorize(scans.ctx, q.plan(ctx))
 	for _, sc := range root.ProjectedScans() {
 		for _, d := range scans.projections[sc].periods {
 			if isDay(d.state) {

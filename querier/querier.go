@@ -51,6 +51,8 @@ type Options struct {
 	Registerer prometheus.Registerer
 	// Now defaults to time.Now.
 	Now func() time.Time
+	// Parser parses the PromQL of requests. It defaults to a promparser.Parser, whose limits it must apply.
+	Parser parser.Parser
 }
 
 // Querier evaluates PromQL over the ingesters and the bucket. It is safe for concurrent use.
@@ -60,8 +62,6 @@ type Querier struct {
 
 	stores   *stores
 	engine   engine
-	cached   promql.QueryEngine // engine behind the results cache
-	parser   promparser.Parser
 	features features.Collector
 }
 
@@ -79,6 +79,9 @@ func New(cfg Config, opts Options) (*Querier, error) {
 	if opts.Logger == nil {
 		opts.Logger = slog.New(slog.DiscardHandler)
 	}
+	if opts.Parser == nil {
+		opts.Parser = promparser.Parser{}
+	}
 
 	q := &Querier{cfg: cfg, opts: opts, features: features.NewRegistry()}
 	q.stores = &stores{
@@ -91,22 +94,15 @@ func New(cfg Config, opts Options) (*Querier, error) {
 	q.opts.Bucket = nil
 
 	q.engine = engine{
-		prometheus: promql.NewEngine(q.engineOptions()), cfg: cfg, metrics: q.stores.metrics, splitter: newSplitter(q),
-		checkLength: q.CheckLength,
+		prometheus: promql.NewEngine(q.engineOptions()), parser: opts.Parser, stores: q.stores,
+		splitter: newSplitter(q), cache: newCache(q), checkLength: q.CheckLength,
 	}
-	if s := q.engine.splitter; s != nil {
-		// The coordinator has checked the length of the whole query, or knows that it is exempt.
-		s.engine = q.engine.withoutLengthLimit()
-	}
-	q.cached = q.withCache(q.engine)
 	return q, nil
 }
 
 // Engine returns the PromQL engine. It enforces the timeout, and the memory budget in a query's context. The caller
 // must limit concurrency.
-func (q *Querier) Engine() promql.QueryEngine {
-	return recordingEngine{next: q.cached, stores: q.stores}
-}
+func (q *Querier) Engine() promql.QueryEngine { return q.engine }
 
 // Queryable returns a merged view of the ingesters and the bucket. Query contexts must carry the tenants.
 func (q *Querier) Queryable() Queryable { return queryable{stores: q.stores} }
@@ -124,7 +120,7 @@ func (q *Querier) Config() Config { return q.cfg }
 func (q *Querier) Options() Options { return q.opts }
 
 // Parser returns a parser that accepts the same PromQL as Engine.
-func (q *Querier) Parser() parser.Parser { return q.parser }
+func (q *Querier) Parser() parser.Parser { return q.opts.Parser }
 
 // Features returns the registry in which the engine has recorded its features.
 func (q *Querier) Features() features.Collector { return q.features }
@@ -145,6 +141,6 @@ func (q *Querier) engineOptions() promql.EngineOpts {
 		EnableDelayedNameRemoval: false, // Prometheus' default
 		UseStartTimestamps:       q.cfg.StartTimestamps,
 		FeatureRegistry:          q.features,
-		Parser:                   q.parser,
+		Parser:                   placeholderParser{},
 	}
 }

@@ -88,7 +88,7 @@ func (a *adapter) Select(
 		r.mode = lookup
 	}
 	switch {
-	case a.usage != nil: // recordingEngine has seen this selector of a PromQL query.
+	case a.usage != nil: // engine.NewRangeQuery has recorded this selector of a PromQL query.
 	case r.mode == lookup:
 		a.stores.recordLookup(ctx, matchers)
 	default:

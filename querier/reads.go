@@ -3,18 +3,15 @@ package querier
 import (
 	"context"
 	"slices"
-	"time"
 
 	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/promql"
-	"github.com/prometheus/prometheus/storage"
 
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/pkg/usage"
 )
 
 // Reads are recorded as the client asks for them, before the results cache, projections or other queriers can answer in
-// place of the stores. PromQL is recorded by recordingEngine, and everything else by the methods of Queryable.
+// place of the stores. PromQL is recorded by engine.NewRangeQuery, and all else by the methods of Queryable.
 
 // recordRead adds selectors to the record of each tenant that they read.
 func (s *stores) recordRead(ctx context.Context, selectors ...[]*labels.Matcher) {
@@ -49,32 +46,4 @@ func (s *stores) recordLookup(ctx context.Context, matchers []*labels.Matcher) {
 	if usage.SelectsByName(matchers) {
 		s.recordRead(ctx, matchers)
 	}
-}
-
-// recordingEngine records the selectors of each valid query.
-type recordingEngine struct {
-	next   promql.QueryEngine
-	stores *stores
-}
-
-func (e recordingEngine) NewInstantQuery(
-	ctx context.Context, q storage.Queryable, opts promql.QueryOpts, qs string, ts time.Time,
-) (promql.Query, error) {
-	query, err := e.next.NewInstantQuery(ctx, q, opts, qs, ts)
-	if err != nil {
-		return nil, err
-	}
-	e.stores.recordRead(ctx, usage.AppendSelectors(nil, query.Statement())...)
-	return query, nil
-}
-
-func (e recordingEngine) NewRangeQuery(
-	ctx context.Context, q storage.Queryable, opts promql.QueryOpts, qs string, start, end time.Time, step time.Duration,
-) (promql.Query, error) {
-	query, err := e.next.NewRangeQuery(ctx, q, opts, qs, start, end, step)
-	if err != nil {
-		return nil, err
-	}
-	e.stores.recordRead(ctx, usage.AppendSelectors(nil, query.Statement())...)
-	return query, nil
 }

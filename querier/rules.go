@@ -56,15 +56,13 @@ func (q *Querier) evaluate(ctx context.Context, query rules.Query) (promql.Matri
 	engine.wrap = query.Wrap
 	query.Wrap = nil
 	engine.sink = query.Sink
+	engine.cache = nil
+	engine.parser = promparser.Parser{Limiter: &promparser.Limiter{Reserve: memory.Reserve}}
 	if query.Internal {
 		engine = engine.withoutLengthLimit()
 	}
 
-	limiter := promparser.Limiter{Reserve: memory.Reserve} // The engine's parser has no access to the budget.
-	if err := limiter.Check(query.Expr); err != nil {
-		return nil, classifyRuleError(ctx, err)
-	}
-	m, err := query.Exec(ctx, recordingEngine{next: engine, stores: q.stores}, q.Queryable())
+	m, err := query.Exec(ctx, engine, q.Queryable())
 	if err != nil {
 		return nil, classifyRuleError(ctx, err)
 	}

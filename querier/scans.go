@@ -9,8 +9,6 @@ import (
 	"time"
 
 	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/promql"
-	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/blocks/encoding"
@@ -130,8 +128,8 @@ type scanOpener struct {
 	closers []func()
 }
 
-func (q *query) newScanOpener(ctx context.Context, parsed promql.Query, hints *retryHints, analyze bool) *scanOpener {
-	usages := plan.FindUsages(parsed.Statement().(*parser.EvalStmt).Expr, q.planOptions(ctx))
+func (q *query) newScanOpener(ctx context.Context, hints *retryHints, analyze bool) *scanOpener {
+	usages := plan.FindUsages(q.statement.Expr, q.planOptions(ctx))
 	p := &pins{}
 	return &scanOpener{
 		ctx: withPins(ctx, p), pins: p, q: q, usages: usages, hints: hints, analyze: analyze,
@@ -216,7 +214,7 @@ func (o *scanOpener) openReader(ctx context.Context, l *leaf) error {
 	if err != nil {
 		return err
 	}
-	o.q.e.metrics.scans.WithLabelValues(mostCompact(req.Ranges)).Inc()
+	o.q.e.stores.metrics.scans.WithLabelValues(mostCompact(req.Ranges)).Inc()
 	return nil
 }
 

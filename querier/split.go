@@ -11,7 +11,6 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 	"github.com/prometheus/prometheus/promql"
-	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/blocks/encoding"
@@ -32,11 +31,8 @@ import (
 // splitter splits queries, and evaluates the pieces of other queriers.
 type splitter struct {
 	stores       *stores
-	engine       promql.QueryEngine // Prepares the queries of pieces. New sets it.
-	parser       parser.Parser
 	queriers     func() []split.Querier // See [Options.Queriers].
 	splitSamples int64                  // See [Config.SplitSamples].
-	now          func() time.Time
 
 	coordinator  *split.Coordinator
 	configHash   uint64
@@ -53,10 +49,8 @@ func newSplitter(q *Querier) *splitter {
 	settings := fmt.Sprint(q.cfg.ReplicaLabels, q.cfg.TenantReplicaLabels, q.cfg.MetricAliases)
 	return &splitter{
 		stores:       q.stores,
-		parser:       q.parser,
 		queriers:     q.opts.Queriers,
 		splitSamples: q.cfg.SplitSamples,
-		now:          q.opts.Now,
 		coordinator:  coordinator,
 		configHash:   xxhash.Sum64String(settings),
 		recentCounts: lru.New[uint64, int](recentCountsBytes),
@@ -86,12 +80,8 @@ func (s *splitter) split(ctx context.Context, q *query) (_ []split.Task, reason 
 
 	planCtx, cancel := withCheckTimeout(ctx)
 	defer cancel()
-	parsed, err := q.parse() // Planning modifies the statement.
-	if err != nil {
-		return nil, err.Error()
-	}
-	root := q.plan(planCtx, parsed)
-	work, err := s.estimate(planCtx, tenantID, root, q.Statement().(*parser.EvalStmt).LookbackDelta)
+	root := q.plan(planCtx)
+	work, err := s.estimate(planCtx, tenantID, root, q.statement.LookbackDelta)
 	if err != nil {
 		return nil, "failed to estimate the work: " + err.Error()
 	}
@@ -165,7 +155,7 @@ func (s *splitter) estimate(
 		}
 		periods := view.Periods(s.stores.tenantReplicaLabels(tenantID), req.Selectors()...)
 		w := split.Estimate(req, periods, slices.Contains(vectorizable, sc))
-		r := w.RecentRange(periods, s.now().UnixMilli())
+		r := w.RecentRange(periods, s.stores.now().UnixMilli())
 		if readsIngesters := r.From < r.To && !view.HasLaterBlocks(); readsIngesters {
 			n, err := s.recentSeries(ctx, tenantID, sc)
 			if err != nil {
@@ -208,12 +198,7 @@ func (s *splitter) cutByTime(q *query, work []split.Work, n int) (pieces []*spli
 	if total, recent := split.Sum(work); recent > total/2 {
 		return nil, "each piece would fetch the same series from the ingesters"
 	}
-	stmt := *q.Statement().(*parser.EvalStmt)
-	// Analyze the expression as written: the engine has already resolved start() and end() in the statement.
-	var err error
-	if stmt.Expr, err = s.parser.ParseExpr(q.String()); err != nil {
-		return nil, err.Error()
-	}
+	stmt := q.parsed.EvalStmt
 	_, divisible := steps.Analyze(stmt)
 	annotated := slices.ContainsFunc(work, func(w split.Work) bool { return w.Annotated })
 	if !divisible || annotated {
@@ -265,7 +250,7 @@ func (s *splitter) cutBySeries(
 func (q *query) execSplit(ctx context.Context, tasks []split.Task) (result *promql.Result) {
 	ctx, endScope := budget.Scope(ctx)
 	defer func() { endScope(resultBytes(result)) }()
-	results, err := q.e.splitter.runTasks(ctx, tasks)
+	results, err := q.runTasks(ctx, tasks)
 	if queryErr, ok := errors.AsType[*split.QueryError](err); ok && queryErr.BadData {
 		err = series.Errorf(series.Invalid, "%w", err)
 	}
@@ -299,7 +284,9 @@ func (q *query) execSplit(ctx context.Context, tasks []split.Task) (result *prom
 		}
 		result, _ = q.execLocally(ctx, false)
 		if q.e.splitter.masksChanged(ctx, tasks[0].Piece) { // The nodes that are not sharded have only been read now.
-			return q.execAgain(ctx)
+			q.run = nil // Discard the results of the pieces, and evaluate the query as a whole.
+			result, _ = q.execLocally(ctx, false)
+			return result
 		}
 	}
 
@@ -311,22 +298,13 @@ func (q *query) execSplit(ctx context.Context, tasks []split.Task) (result *prom
 	return result
 }
 
-// execAgain discards the results of the pieces, and evaluates the query as a whole.
-func (q *query) execAgain(ctx context.Context) *promql.Result {
-	parsed, err := q.parse() // Planning has modified the statement.
-	if err != nil {
-		return &promql.Result{Err: err}
-	}
-	q.Query = parsed
-	q.run = nil
-	result, _ := q.execLocally(ctx, false)
-	return result
-}
-
 // runTasks returns the result of each task. Only those remain reserved, and not the duplicates from hedged pieces.
-func (s *splitter) runTasks(ctx context.Context, tasks []split.Task) ([]*split.Result, error) {
+func (q *query) runTasks(ctx context.Context, tasks []split.Task) ([]*split.Result, error) {
 	ctx, endScope := budget.Scope(ctx)
-	results, err := s.coordinator.Run(ctx, tasks, s.evaluate)
+	evaluateLocally := func(ctx context.Context, p *split.Piece) (*split.Result, error) {
+		return q.e.evaluatePiece(ctx, p, q.parsed.Expr)
+	}
+	results, err := q.e.splitter.coordinator.Run(ctx, tasks, evaluateLocally)
 	var bytes int64
 	for _, r := range results {
 		for _, m := range r.Matrices {

@@ -5,19 +5,17 @@ package cache
 
 import (
 	"context"
-	"strconv"
 	"strings"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promauto"
 	"github.com/prometheus/prometheus/promql"
-	"github.com/prometheus/prometheus/promql/parser"
-	"github.com/prometheus/prometheus/storage"
 
 	"github.com/varvedb/varve/blocks/versions"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/lru"
+	"github.com/varvedb/varve/querier/plan"
 	"github.com/varvedb/varve/querier/steps"
 )
 
@@ -31,14 +29,11 @@ type Source interface {
 	ListVersion(ctx context.Context) (uint64, error)
 }
 
-// Options configures an Engine.
+// Options configures a Cache.
 type Options struct {
 	// MaxBytes limits the memory of all entries.
 	MaxBytes int64
 	Source   Source
-	// Parser and LookbackDelta must match those of the wrapped engine.
-	Parser        parser.Parser
-	LookbackDelta time.Duration
 	// Now is the clock that HA deduplication uses.
 	Now func() time.Time
 	// Registerer may be nil.
@@ -48,9 +43,8 @@ type Options struct {
 // maxEntryDivisor limits an entry to a fraction of the cache, so that one large result does not evict all others.
 const maxEntryDivisor = 4
 
-// Engine is a promql.QueryEngine that caches the range queries of another one. It is safe for concurrent use.
-type Engine struct {
-	promql.QueryEngine
+// Cache holds the results of range queries. It is safe for concurrent use.
+type Cache struct {
 	opts Options
 	// INVARIANT: The entries of a key have no steps in common. The newest comes first.
 	entries *lru.Cache[key, []*entry]
@@ -68,11 +62,11 @@ const (
 	resultUnverified  = "unverified"
 )
 
-// Wrap returns a caching engine. All queries must use the storage.Queryable that opts.Source describes.
-func Wrap(engine promql.QueryEngine, opts Options) *Engine {
+// New returns an empty cache. All queries must read the data that opts.Source describes.
+func New(opts Options) *Cache {
 	factory := promauto.With(opts.Registerer)
-	e := &Engine{
-		QueryEngine: engine, opts: opts, entries: lru.New[key, []*entry](opts.MaxBytes),
+	c := &Cache{
+		opts: opts, entries: lru.New[key, []*entry](opts.MaxBytes),
 		requests: factory.NewCounterVec(prometheus.CounterOpts{
 			Name: "varve_query_cache_requests_total",
 			Help: "Total number of range queries by use of the results cache: hit (some steps were cached), miss, " +
@@ -87,62 +81,44 @@ func Wrap(engine promql.QueryEngine, opts Options) *Engine {
 			Help: "Total number of entries evicted because the results cache was full.",
 		}),
 	}
-	budget.ExportCache(opts.Registerer, "results", e.Size, opts.MaxBytes)
+	budget.ExportCache(opts.Registerer, "results", c.Size, opts.MaxBytes)
 	for _, result := range []string{resultHit, resultMiss, resultUncacheable, resultUnverified} {
-		e.requests.WithLabelValues(result)
+		c.requests.WithLabelValues(result)
 	}
-	e.steps.WithLabelValues(resultHit)
-	e.steps.WithLabelValues(resultMiss)
-	return e
+	c.steps.WithLabelValues(resultHit)
+	c.steps.WithLabelValues(resultMiss)
+	return c
 }
 
 // Size returns the approximate memory of all entries in bytes.
-func (e *Engine) Size() int64 { return e.entries.Bytes() }
+func (c *Cache) Size() int64 { return c.entries.Bytes() }
 
-// NewRangeQuery implements promql.QueryEngine. The query's statistics cover only an evaluation without cached steps.
-func (e *Engine) NewRangeQuery(
-	ctx context.Context, data storage.Queryable, opts promql.QueryOpts, text string,
-	start, end time.Time, step time.Duration,
-) (promql.Query, error) {
-	whole, err := e.QueryEngine.NewRangeQuery(ctx, data, opts, text, start, end, step)
-	if err != nil {
-		return nil, err
-	}
-
-	k := key{query: strings.Clone(text), step: step, lookback: e.opts.LookbackDelta} // text may be part of a large form
-	if opts != nil && opts.LookbackDelta() > 0 {
-		k.lookback = opts.LookbackDelta()
-	}
-	if opts != nil && opts.UseStartTimestamps() != nil {
-		k.startTimestamps = strconv.FormatBool(*opts.UseStartTimestamps())
-	}
-
-	var reach steps.Reach
-	scope, ok := e.opts.Source.Scope(ctx)
-	if ok {
-		reach, ok = e.analyze(text, parser.EvalStmt{Start: start, End: end, Interval: step, LookbackDelta: k.lookback})
-	}
-	if !ok {
-		e.requests.WithLabelValues(resultUncacheable).Inc()
-		return whole, nil
-	}
-
-	r := steps.NewRange(start, end, step)
-	k.scope = scope
-	// Queries share steps only if their starts are equal modulo the step.
-	k.phase = (r.Start%r.Step + r.Step) % r.Step // Not negative, even if Start is.
-	q := &query{Query: whole, engine: e, data: data, opts: opts, key: k, steps: r, reach: reach, end: end}
-	// This context only carries Cancel to Exec, which gets its own context later.
-	q.canceled, q.cancel = context.WithCancel(context.Background())
-	return q, nil
+// Query is a range query, as it was parsed, and the functions that evaluate it without the cache.
+type Query struct {
+	plan.Query
+	// Whole evaluates all steps. It is called at most once.
+	Whole func(ctx context.Context) *promql.Result
+	// Piece evaluates the steps from start to end, as a query of their own.
+	Piece func(ctx context.Context, start, end time.Time) *promql.Result
 }
 
-// analyze reports whether the steps of a query can be cached separately, and which time range each one reads. It parses
-// the query again, because the engine has already replaced functions such as start() in its copy.
-func (e *Engine) analyze(text string, s parser.EvalStmt) (_ steps.Reach, ok bool) {
-	var err error
-	if s.Expr, err = e.opts.Parser.ParseExpr(text); err != nil {
-		return steps.Reach{}, false
+// Evaluate returns the result of a query. It evaluates only the steps that are not cached, if that is faster.
+func (c *Cache) Evaluate(ctx context.Context, in Query) *promql.Result {
+	var reach steps.Reach
+	scope, ok := c.opts.Source.Scope(ctx)
+	if ok {
+		reach, ok = steps.Analyze(in.EvalStmt)
 	}
-	return steps.Analyze(s)
+	if !ok {
+		c.requests.WithLabelValues(resultUncacheable).Inc()
+		return in.Whole(ctx)
+	}
+
+	r := steps.NewRange(in.Start, in.End, in.Interval)
+	k := key{scope: scope, step: in.Interval, lookback: in.LookbackDelta, startTimestamps: in.StartTimestamps}
+	k.query = strings.Clone(in.Text) // The text may be part of a large form.
+	// Queries share steps only if their starts are equal modulo the step.
+	k.phase = (r.Start%r.Step + r.Step) % r.Step // Not negative, even if Start is.
+	q := &query{Query: in, cache: c, key: k, steps: r, reach: reach, now: c.opts.Now().UnixMilli()}
+	return q.exec(ctx)
 }

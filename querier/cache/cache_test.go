@@ -18,14 +18,15 @@ import (
 
 	"github.com/varvedb/varve/blocks/versions"
 	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/querier/plan"
 )
 
-// fixture is a Source, and an engine that counts the steps it evaluates and can add a warning.
+// fixture is a Source, and an evaluator that counts the steps it evaluates and can add a warning.
 type fixture struct {
-	promql.QueryEngine
+	engine promql.QueryEngine
 	t      *testing.T
 	data   storage.Queryable
-	cached *Engine
+	cached *Cache
 
 	log         versions.Log
 	versionsErr error
@@ -44,9 +45,9 @@ func newFixture(t *testing.T, maxBytes int64) *fixture {
 		mixed _x200 1x50 {{count:1 sum:1}}+{{count:1 sum:2}}x300
 		h_bucket{le="1"} 1x100 5x50 1x300 7x20 1x530
 		h_bucket{le="+Inf"} 2x1000`)
-	f := &fixture{QueryEngine: promqltest.NewTestEngine(t, false, 0, 1e6), t: t, data: data}
-	f.cached = Wrap(f, Options{
-		MaxBytes: maxBytes, Source: f, Parser: parser.NewParser(parser.Options{}), LookbackDelta: 5 * time.Minute,
+	f := &fixture{engine: promqltest.NewTestEngine(t, false, 0, 1e6), t: t, data: data}
+	f.cached = New(Options{
+		MaxBytes: maxBytes, Source: f,
 		// Steps near or after this minute have not settled, and are never cached.
 		Now: func() time.Time { return time.Unix(900*60, 0) },
 	})
@@ -67,38 +68,35 @@ func (f *fixture) AddVersions(_ context.Context, dst versions.Hours) error {
 	return f.versionsErr
 }
 
-func (f *fixture) NewRangeQuery(
-	ctx context.Context, q storage.Queryable, opts promql.QueryOpts, qs string, start, end time.Time, step time.Duration,
-) (promql.Query, error) {
-	query, err := f.QueryEngine.NewRangeQuery(ctx, q, opts, qs, start, end, step)
-	return countingQuery{Query: query, f: f, steps: int(end.Sub(start)/step) + 1}, err
-}
-
-type countingQuery struct {
-	promql.Query
-	f     *fixture
-	steps int
-}
-
-func (q countingQuery) Exec(ctx context.Context) *promql.Result {
-	q.f.evaluated += q.steps
-	result := q.Query.Exec(ctx)
-	if q.f.warning != nil {
-		result.Warnings.Add(q.f.warning)
+// query returns a query for the minutes from start to end.
+func (f *fixture) query(text string, start, end int) Query {
+	expr, err := parser.NewParser(parser.Options{}).ParseExpr(text)
+	require.NoError(f.t, err)
+	q := Query{Query: plan.Query{Text: text, EvalStmt: parser.EvalStmt{
+		Expr: expr, Start: time.Unix(int64(start)*60, 0), End: time.Unix(int64(end)*60, 0),
+		Interval: time.Minute, LookbackDelta: 5 * time.Minute,
+	}}}
+	q.Piece = func(ctx context.Context, start, end time.Time) *promql.Result {
+		piece, err := f.engine.NewRangeQuery(ctx, f.data, nil, text, start, end, time.Minute)
+		require.NoError(f.t, err)
+		f.t.Cleanup(piece.Close)
+		f.evaluated += int(end.Sub(start)/time.Minute) + 1
+		result := piece.Exec(ctx)
+		if f.warning != nil {
+			result.Warnings.Add(f.warning)
+		}
+		return result
 	}
-	return result
+	q.Whole = func(ctx context.Context) *promql.Result { return q.Piece(ctx, q.Start, q.End) }
+	return q
 }
 
 var sampleCount = regexp.MustCompile(`over \S+ samples`)
 
 // run checks a query for the minutes from start to end, and returns the number of steps that it evaluated.
 func (f *fixture) run(text string, start, end int) int {
-	exec := func(engine promql.QueryEngine) (string, []string) {
-		q, err := engine.NewRangeQuery(f.t.Context(), f.data, nil, text,
-			time.Unix(int64(start)*60, 0), time.Unix(int64(end)*60, 0), time.Minute)
-		require.NoError(f.t, err)
-		defer q.Close()
-		result := q.Exec(f.t.Context())
+	q := f.query(text, start, end)
+	describe := func(result *promql.Result) (string, []string) {
 		require.NoError(f.t, result.Err)
 		warnings, infos := result.Warnings.AsStrings(text, 0, 0)
 		for i := range infos { // Prometheus doubles this count at each step, so it is meaningless.
@@ -106,9 +104,9 @@ func (f *fixture) run(text string, start, end int) int {
 		}
 		return result.Value.String(), append(warnings, infos...)
 	}
-	want, wantAnnos := exec(f)
+	want, wantAnnos := describe(q.Whole(f.t.Context()))
 	f.evaluated = 0
-	got, gotAnnos := exec(f.cached)
+	got, gotAnnos := describe(f.cached.Evaluate(f.t.Context(), q))
 	require.Equal(f.t, want, got, "%s from %d to %d", text, start, end)
 	require.ElementsMatch(f.t, wantAnnos, gotAnnos, "%s from %d to %d", text, start, end)
 	return f.evaluated
@@ -201,11 +199,8 @@ func TestCachedResultCountsAgainstBudget(t *testing.T) {
 	exec := func(limit int64) int64 {
 		memory := budget.NewPool(1 << 20).NewBudget(limit)
 		ctx := budget.NewContext(t.Context(), memory)
-		q, err := f.cached.NewRangeQuery(ctx, f.data, nil, `gauge`, time.Unix(0, 0), time.Unix(300*60, 0), time.Minute)
-		require.NoError(t, err)
-		defer q.Close()
 		f.evaluated = 0
-		require.NoError(t, q.Exec(ctx).Err)
+		require.NoError(t, f.cached.Evaluate(ctx, f.query(`gauge`, 0, 300)).Err)
 		return memory.Used()
 	}
 	require.Greater(t, exec(1<<20), 301*pointBytes)

@@ -20,8 +20,8 @@ import (
 type key struct {
 	scope, query    string
 	step, lookback  time.Duration
-	phase           int64  // the timestamp of any step modulo the step, in ms
-	startTimestamps string // empty for the default
+	phase           int64 // the timestamp of any step modulo the step, in ms
+	startTimestamps bool
 }
 
 // entry holds the result of a run of steps. It is immutable.
@@ -119,8 +119,8 @@ func (e *entry) result() promql.Matrix {
 const maxEntriesPerKey = 8
 
 // get returns the entry that has the most steps of r, or nil.
-func (e *Engine) get(k key, r plan.Steps) (best *entry) {
-	entries, _ := e.entries.Get(k)
+func (c *Cache) get(k key, r plan.Steps) (best *entry) {
+	entries, _ := c.entries.Get(k)
 	most := 0
 	for _, candidate := range entries {
 		if common, ok := intersect(candidate.steps, r); ok && common.Len() > most {
@@ -133,19 +133,19 @@ func (e *Engine) get(k key, r plan.Steps) (best *entry) {
 
 // replace removes the entries that have steps of r, and adds the given one, if any. A concurrent call may undo it,
 // which costs only time, because every use of an entry checks its versions.
-func (e *Engine) replace(k key, r plan.Steps, added ...*entry) {
-	old, _ := e.entries.Get(k)
+func (c *Cache) replace(k key, r plan.Steps, added ...*entry) {
+	old, _ := c.entries.Get(k)
 	overlaps := func(o *entry) bool { return o.steps.Start <= r.End && r.Start <= o.steps.End }
 	entries := append(added, slices.DeleteFunc(slices.Clone(old), overlaps)...)
 	bytes := keyBytes + int64(len(k.scope)+len(k.query))
-	if bytes > e.opts.MaxBytes/maxEntryDivisor {
+	if bytes > c.opts.MaxBytes/maxEntryDivisor {
 		return
 	}
 
 	// Keep as many of the newest entries as fit.
 	n := 0
 	for _, candidate := range entries {
-		if n == maxEntriesPerKey || bytes+candidate.bytes > e.opts.MaxBytes {
+		if n == maxEntriesPerKey || bytes+candidate.bytes > c.opts.MaxBytes {
 			break
 		}
 		bytes += candidate.bytes
@@ -154,8 +154,8 @@ func (e *Engine) replace(k key, r plan.Steps, added ...*entry) {
 	if invariants.Enabled {
 		checkDisjoint(entries[:n])
 	}
-	evicted := e.entries.Put(k, slices.Clone(entries[:n]), bytes)
-	e.evictions.Add(float64(evicted))
+	evicted := c.entries.Put(k, slices.Clone(entries[:n]), bytes)
+	c.evictions.Add(float64(evicted))
 }
 
 // checkDisjoint checks that the entries of a key have no steps in common.

@@ -7,10 +7,8 @@ import (
 	"math"
 	"slices"
 	"sort"
-	"time"
 
 	"github.com/prometheus/prometheus/promql"
-	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/blocks/dedup"
@@ -31,23 +29,16 @@ import (
 // Samples between two steps can cause annotations, such as the one for aliases, even if neither step uses them. That
 // time belongs to the later step, so a piece is evaluated from the step before its first if samples are skipped.
 type query struct {
-	promql.Query // for all steps; executed only if the cache cannot help
-	engine       *Engine
-	data         storage.Queryable
-	opts         promql.QueryOpts
-	key          key
-	steps        plan.Steps
-	reach        steps.Reach
-	end          time.Time // may be after the last step
+	Query
+	cache *Cache
+	key   key
+	steps plan.Steps // the last one may be before End
+	reach steps.Reach
 
-	canceled context.Context
-	cancel   context.CancelFunc
-
-	now     int64          // Unix ms
-	listed  uint64         // Source.ListVersion before anything was read
-	queries []promql.Query // own the memory of pieces
-	pieces  []piece        // evaluated
-	notes   []note         // the annotations of each run of steps, whether cached or evaluated
+	now    int64   // Unix ms
+	listed uint64  // Source.ListVersion before anything was read
+	pieces []piece // evaluated
+	notes  []note  // the annotations of each run of steps, whether cached or evaluated
 }
 
 // piece is the result of a run of steps.
@@ -56,25 +47,11 @@ type piece struct {
 	matrix promql.Matrix
 }
 
-func (q *query) Cancel() { q.cancel() }
-
-func (q *query) Close() {
-	for _, p := range q.queries {
-		p.Close()
-	}
-	q.Query.Close()
-}
-
-func (q *query) Exec(ctx context.Context) *promql.Result {
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	defer context.AfterFunc(q.canceled, cancel)()
-
-	q.now = q.engine.opts.Now().UnixMilli()
+func (q *query) exec(ctx context.Context) *promql.Result {
 	settled, current, bypass := q.currentVersions(ctx)
 	if bypass != "" {
-		q.engine.requests.WithLabelValues(bypass).Inc()
-		return q.Query.Exec(ctx)
+		q.cache.requests.WithLabelValues(bypass).Inc()
+		return q.Whole(ctx)
 	}
 
 	piecesCtx, endScope := budget.Scope(ctx)
@@ -90,7 +67,7 @@ func (q *query) Exec(ctx context.Context) *promql.Result {
 
 // evaluateInPieces returns nil if the query is better evaluated as a whole.
 func (q *query) evaluateInPieces(ctx context.Context, settled plan.Steps, current versions.Hours) *promql.Result {
-	old := q.engine.get(q.key, settled)
+	old := q.cache.get(q.key, settled)
 	cached := q.validRuns(old, settled, current)
 	var err error
 	switch {
@@ -109,11 +86,11 @@ func (q *query) evaluateInPieces(ctx context.Context, settled plan.Steps, curren
 		return &promql.Result{Err: err}
 	}
 
-	if listed, err := q.engine.opts.Source.ListVersion(ctx); err != nil || listed != q.listed {
+	if listed, err := q.cache.opts.Source.ListVersion(ctx); err != nil || listed != q.listed {
 		return nil // The pieces may have read different versions of the catalog.
 	}
 	if hasAnnotation(q.notes, describesRange) {
-		q.engine.replace(q.key, settled) // Drop the entry, or the next query would try it in vain too.
+		q.cache.replace(q.key, settled) // Drop the entry, or the next query would try it in vain too.
 		return nil
 	}
 
@@ -131,7 +108,7 @@ func (q *query) evaluateInPieces(ctx context.Context, settled plan.Steps, curren
 
 func (q *query) evaluateWhole(ctx context.Context, settled plan.Steps, current versions.Hours) *promql.Result {
 	q.count(ctx, 0)
-	result := q.Query.Exec(ctx)
+	result := q.Whole(ctx)
 	if m, err := result.Matrix(); err == nil {
 		whole := note{steps: q.steps, annos: steps.MergeAnnotations(result.Warnings), exact: true}
 		q.store(settled, current, m, []note{whole})
@@ -153,9 +130,9 @@ func (q *query) count(ctx context.Context, cachedSteps int) {
 	if cachedSteps > 0 {
 		result = resultHit
 	}
-	q.engine.requests.WithLabelValues(result).Inc()
-	q.engine.steps.WithLabelValues(resultHit).Add(float64(cachedSteps))
-	q.engine.steps.WithLabelValues(resultMiss).Add(float64(q.steps.Len() - cachedSteps))
+	q.cache.requests.WithLabelValues(result).Inc()
+	q.cache.steps.WithLabelValues(resultHit).Add(float64(cachedSteps))
+	q.cache.steps.WithLabelValues(resultMiss).Add(float64(q.steps.Len() - cachedSteps))
 }
 
 // overlap returns how much earlier than its first step the evaluation of a piece starts, in ms.
@@ -185,7 +162,7 @@ func (q *query) currentVersions(ctx context.Context) (settled plan.Steps, curren
 		_, _, settled := q.reads(q.steps.At(i))
 		return !settled
 	})
-	if q.end.UnixMilli() > q.steps.End { // The time after the last step must be evaluated, too.
+	if q.End.UnixMilli() > q.steps.End { // The time after the last step must be evaluated, too.
 		n = min(n, q.steps.Len()-1)
 	}
 	if n == 0 {
@@ -196,7 +173,7 @@ func (q *query) currentVersions(ctx context.Context) (settled plan.Steps, curren
 	mint, _, _ := q.reads(settled.Start)
 	_, maxt, _ := q.reads(settled.End)
 	current, ok := versions.ForDays(mint, maxt)
-	source := q.engine.opts.Source
+	source := q.cache.opts.Source
 	var err error
 	q.listed, err = source.ListVersion(ctx)
 	if !ok {
@@ -311,15 +288,10 @@ func (q *query) evaluate(ctx context.Context, runs ...plan.Steps) error {
 		extended := r
 		extended.Start = max(r.Start-q.overlap(), q.steps.Start)
 		start, end := extended.Times()
-		if r.End == q.steps.End && q.end.After(end) {
-			end = q.end
+		if r.End == q.steps.End && q.End.After(end) {
+			end = q.End
 		}
-		query, err := q.engine.QueryEngine.NewRangeQuery(ctx, q.data, q.opts, q.key.query, start, end, q.key.step)
-		if err != nil {
-			return err
-		}
-		q.queries = append(q.queries, query)
-		result := query.Exec(ctx)
+		result := q.Piece(ctx, start, end)
 		m, err := result.Matrix()
 		if err != nil {
 			return err
@@ -353,8 +325,8 @@ func (q *query) store(settled plan.Steps, current versions.Hours, m promql.Matri
 	if hasAnnotation(notes, func(anno error) bool { return !steps.Composes(anno) }) {
 		return
 	}
-	if e := newEntry(settled, current, m, notes, q.engine.opts.MaxBytes/maxEntryDivisor); e != nil {
-		q.engine.replace(q.key, settled, e)
+	if e := newEntry(settled, current, m, notes, q.cache.opts.MaxBytes/maxEntryDivisor); e != nil {
+		q.cache.replace(q.key, settled, e)
 	}
 }
 

@@ -15,7 +15,16 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/promql/parser"
+
+	"github.com/varvedb/varve/pkg/promparser"
 )
+
+// Query is a parsed query and the settings for evaluating it. An instant query has no Interval, and ends at its Start.
+type Query struct {
+	parser.EvalStmt
+	Text            string
+	StartTimestamps bool // see Options
+}
 
 // Op is the operation of a Node.
 type Op string
@@ -103,12 +112,14 @@ type planner struct {
 	usages   Usages
 }
 
-// New returns the plan for a statement that Prometheus' engine has preprocessed.
+// New returns the plan for a statement that promql.PreprocessExpr has prepared. The plan has its own copy of the syntax
+// tree, because executing it modifies the nodes that Prometheus' engine evaluates.
 func New(s *parser.EvalStmt, o Options) *Node {
-	p := planner{Options: o, lookback: s.LookbackDelta.Milliseconds(), usages: FindUsages(s.Expr, o)}
+	expr := promparser.Copy(s.Expr)
+	p := planner{Options: o, lookback: s.LookbackDelta.Milliseconds(), usages: FindUsages(expr, o)}
 	// Truncate as the engine does, including the overflow for extreme timestamps.
 	steps := Steps{Start: s.Start.UnixNano() / 1e6, End: s.End.UnixNano() / 1e6, Step: max(1, s.Interval.Milliseconds())}
-	root := p.lower(s.Expr, steps)
+	root := p.lower(expr, steps)
 	for _, pass := range []func(*Node) *Node{
 		foldConstants, p.pushDownRangeFunctions, pushDownThresholds, classifyCalls, markFallbacks,
 	} {

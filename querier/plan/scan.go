@@ -230,7 +230,7 @@ func FindUsages(expr parser.Expr, o Options) Usages {
 }
 
 // Of returns the usage of the selector that has these very matchers, which is all that Prometheus' engine passes to its
-// storage. Selectors that the engine makes up have the zero Usage.
+// storage. It works for any copy of the expression. Selectors that the engine makes up have the zero Usage.
 func (u Usages) Of(matchers []*labels.Matcher) Usage {
 	for selector, usage := range u {
 		// This compares pointers, which tells apart two selectors with the same text.

@@ -8,6 +8,7 @@ import (
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/promql/parser"
 
+	"github.com/varvedb/varve/pkg/promparser"
 	"github.com/varvedb/varve/querier/plan"
 )
 
@@ -41,8 +42,8 @@ const (
 )
 
 // Analyze reports whether a range query can be evaluated in pieces, because the result of each step is independent of
-// the query's start and end. If so, it also returns the samples that a step reads. s.Expr must come straight from the
-// parser, and is modified.
+// the query's start and end. If so, it also returns the samples that a step reads. s.Expr must not be preprocessed,
+// which would hide functions such as start().
 func Analyze(s parser.EvalStmt) (_ Reach, ok bool) {
 	start, end := s.Start.UnixMilli(), s.End.UnixMilli()
 	hasUsableSteps := s.Interval >= 2*time.Millisecond && start < end // plan.Steps.Times may add 1ms to a piece.
@@ -50,7 +51,7 @@ func Analyze(s parser.EvalStmt) (_ Reach, ok bool) {
 		return Reach{}, false
 	}
 	var err error
-	if s.Expr, err = promql.PreprocessExpr(s.Expr, s.Start, s.End, s.Interval); err != nil {
+	if s.Expr, err = promql.PreprocessExpr(promparser.Copy(s.Expr), s.Start, s.End, s.Interval); err != nil {
 		return Reach{}, false
 	}
 
