@@ -67,7 +67,7 @@ func (p *projectedScan) Open(
 			table = vector.Concat(table, own)
 		}
 	}
-	if !p.sel.read.KeepsName() {
+	if !p.sel.read.Traits().KeepsName {
 		table = table.WithoutName()
 	}
 	stats := querystats.FromContext(ctx)

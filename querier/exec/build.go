@@ -288,7 +288,7 @@ func (n *node) scan(params []value) (value, error) {
 		}
 		return n.leaf.Read(n.x.ctx, from, to, keep)
 	}}
-	if !n.Scan.KeepsName() {
+	if !n.Scan.Traits().KeepsName {
 		out = n.dropMetadata(out)
 	}
 	return value{Stream: out}, nil

@@ -7,6 +7,8 @@ import (
 
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/promql/parser"
+
+	"github.com/varvedb/varve/querier/plan"
 )
 
 // Prometheus' engine notices a timeout only after a whole series of a range function, or a whole step of another node.
@@ -46,7 +48,7 @@ func (n *node) maxSeriesSamples() int64 {
 			visit(e.Range, e.Timestamp)
 		}
 	}
-	if call.Func.Name == "quantile_over_time" || call.Func.Name == "mad_over_time" {
+	if plan.TraitsOf(call.Func.Name).Sorts {
 		visits *= sortWork
 	}
 	return maxEngineWork / max(visits, 1)

@@ -128,7 +128,7 @@ func (n *node) subquery(inputs []value) (_ value, err error) {
 			return err
 		}
 	})
-	if !n.Window.KeepsName() {
+	if !n.Window.Traits().KeepsName {
 		out = n.dropMetadata(out)
 	}
 	return value{Stream: out}, nil

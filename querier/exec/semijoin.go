@@ -142,7 +142,7 @@ func (n *node) reducibleInput() *node {
 		return n.x.nodes[n.Inputs[0]]
 	case plan.OpSubquery:
 		// As in maySkipSeries, a skipped series could have made rate warn that it might not be a counter.
-		if len(n.Inputs) == 1 && !plan.IsCounterFunc(n.Window.Func) {
+		if len(n.Inputs) == 1 && !n.Window.Traits().Counter {
 			return n.x.nodes[n.Inputs[0]]
 		}
 	case plan.OpBinary:

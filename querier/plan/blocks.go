@@ -56,17 +56,11 @@ func (req *Request) candidates(periods, clean []*catalog.Period) []candidates {
 		if all[i].Raw != nil && req.mergesAliasesIn(all[i].Raw) {
 			all[i].Raw = nil
 		}
-		if !slices.Contains(estimableFuncs, req.Inner().Func) {
+		if !req.Inner().Traits().Estimable {
 			all[i].Downsampled = slices.DeleteFunc(all[i].Downsampled, req.hasEstimates)
 		}
 	}
 	return all
-}
-
-// estimableFuncs lists the functions that estimated aggregates can answer; see block.Manifest.Estimated.
-var estimableFuncs = []string{
-	"", "avg_over_time", "count_over_time", "increase", "max_over_time", "min_over_time", "present_over_time", "rate",
-	"sum_over_time",
 }
 
 // hasEstimates reports whether the selected series may have estimated aggregates in m.
@@ -175,7 +169,7 @@ func (req *Request) hasKind(m *block.Manifest, kind block.AggregateKind) bool {
 // chooseAggregates returns the coarsest exact resolution. If there is none, it returns the raw block, or the finest
 // resolution if raw samples have expired.
 func (req *Request) chooseAggregates(c candidates) scan.Range {
-	if _, ok := AggregateColumns[req.Inner().Func]; !ok {
+	if req.Inner().Traits().Columns == nil {
 		return scan.Range{TimeRange: c.TimeRange, Manifest: c.Raw}
 	}
 	// c.Downsampled is sorted finest first.
@@ -192,7 +186,7 @@ func (req *Request) chooseAggregates(c candidates) scan.Range {
 			return scan.Range{TimeRange: c.TimeRange, Manifest: m, Boundary: needsBoundary, Estimated: estimated}
 		// Estimated aggregates have no boundary samples. The reader then leaves out the start of a range at any
 		// resolution. But it widens a minimum or maximum by an interval, for which the finest is best.
-		case !IsExtremeFunc(req.Inner().Func):
+		case !req.Inner().Traits().Extreme:
 			return scan.Range{TimeRange: c.TimeRange, Manifest: m, Coarse: true, Estimated: true}
 		}
 	}
@@ -210,7 +204,7 @@ func (req *Request) columnsFor(r scan.Range, needsBoundary bool) (columns []enco
 		return nil
 	}
 	if !r.Distributions {
-		columns = append(columns, AggregateColumns[req.Inner().Func]...)
+		columns = append(columns, req.Inner().Traits().Columns...)
 		columns = append(columns, encoding.Count)
 	}
 	if needsBoundary { // The last boundary sample is stored in the aggregate.
@@ -312,26 +306,6 @@ func (req *Request) worthDownsampling(scanRanges []scan.Range) bool {
 	return downsampled > 2*raw
 }
 
-// AggregateColumns maps each function that can use aggregates to the columns it needs. The empty name stands for an
-// instant selector. Other functions need raw samples.
-var AggregateColumns = map[string][]encoding.Column{
-	"":                  {encoding.Last, encoding.LastTime, encoding.Stale},
-	"avg_over_time":     {encoding.Sum},
-	"changes":           {encoding.First, encoding.Last, encoding.Changes},
-	"count_over_time":   {},
-	"delta":             {encoding.First, encoding.FirstTime, encoding.Last, encoding.LastTime},
-	"first_over_time":   {encoding.First},
-	"increase":          {encoding.First, encoding.FirstTime, encoding.Last, encoding.LastTime, encoding.ResetCorrection},
-	"last_over_time":    {encoding.Last},
-	"max_over_time":     {encoding.Max},
-	"min_over_time":     {encoding.Min},
-	"present_over_time": {},
-	"rate":              {encoding.First, encoding.FirstTime, encoding.Last, encoding.LastTime, encoding.ResetCorrection},
-	"resets":            {encoding.First, encoding.Last, encoding.Resets},
-	"sum_over_time":     {encoding.Sum},
-	"timestamp":         {encoding.Last, encoding.LastTime, encoding.Stale},
-}
-
 // Granularity returns the smallest interval, in ms, that a downsampled range can distinguish.
 func Granularity(r scan.Range) int64 {
 	if r.Distributions {
@@ -348,9 +322,8 @@ func (req *Request) chooseHistograms(c candidates) scan.Range {
 		// The kinds in a block without a manifest are unknown. Reading it reports the error.
 		return !m.IsRaw() && m.Err() == nil && m.Kind(req.Metric) != block.KindHistogram
 	})
-	needsEverySample := req.Func == "changes" || req.Func == "timestamp" // Downsampling retains only some.
 	c.Raw = nil
-	if len(c.Downsampled) == 0 || len(req.Aliases) > 0 || needsEverySample {
+	if len(c.Downsampled) == 0 || len(req.Aliases) > 0 || req.Traits().NeedsAllPoints {
 		return scan.Range{}
 	}
 	r := req.chooseAggregates(c)

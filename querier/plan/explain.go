@@ -350,7 +350,6 @@ func (req *Request) whyNotCoarser(c candidates, r scan.Range, histograms bool) s
 	for r.Manifest != nil && next < len(downsample.Resolutions) && downsample.Resolutions[next].Width <= r.Resolution {
 		next++
 	}
-	_, supported := AggregateColumns[req.Inner().Func]
 	_, quantile := req.Quantile()
 	switch {
 	case r.Estimated:
@@ -367,7 +366,7 @@ func (req *Request) whyNotCoarser(c candidates, r scan.Range, histograms bool) s
 		return "raw samples of renamed series must be merged"
 	case r.Manifest == nil && c.Raw == nil && len(req.Aliases) > 0:
 		return "aliases of the metric must be merged"
-	case !supported && !quantile:
+	case req.Inner().Traits().Columns == nil && !quantile:
 		return req.Inner().Func + " cannot be computed from aggregates"
 	case downsample.Resolutions[next].Width > req.MaxResolution:
 		return "limited by max_source_resolution"

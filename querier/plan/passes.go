@@ -71,6 +71,11 @@ func (p planner) pushDownRangeFunctions(n *Node) *Node {
 	}
 
 	instant, _ := call.Args[at].(*parser.VectorSelector)
+	traits, isKnown := rangeFuncs[name]
+	if !isKnown && instant == nil { // No assumption about its names, annotations or start timestamps would be safe.
+		operand.Op = OpFallback
+		operand.Reason = ReasonFunction
+	}
 	switch {
 	case operand.IsWholeFallback():
 		return &Node{
@@ -81,7 +86,7 @@ func (p planner) pushDownRangeFunctions(n *Node) *Node {
 		return &Node{Op: OpFallback, Expr: call, Steps: n.Steps, Reason: operand.Reason, Inputs: n.Inputs}
 	case instant != nil && instant.Timestamp != nil && instant.OriginalOffset != 0:
 		return wholeFallback(n, ReasonModifier) // The engine applies this offset when it selects, but not when it reads.
-	case name == "start_timestamp", p.StartTimestamps && IsCounterFunc(name) && operand.Op == opRange:
+	case name == "start_timestamp", p.StartTimestamps && traits.Counter && operand.Op == opRange:
 		return wholeFallback(n, ReasonStartTimestamps)
 	}
 
@@ -119,7 +124,7 @@ func pushDownThresholds(n *Node) *Node {
 	if n.Op != OpSubquery || n.Window.Range < DayMillis || n.Inputs[0].Op != OpBinary {
 		return n
 	}
-	if f := n.Window.Func; f != "sum_over_time" && f != "avg_over_time" && f != "count_over_time" {
+	if !n.Window.Traits().FoldsThreshold {
 		return n
 	}
 	e := n.Inputs[0].Expr.(*parser.BinaryExpr)

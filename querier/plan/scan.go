@@ -156,15 +156,13 @@ func (w *Window) Spans() samples.Spans {
 // IsInstant reports whether the window looks only at the latest sample, and therefore at stale markers.
 func (w *Window) IsInstant() bool { return w.Func == "" || w.Func == "timestamp" }
 
-// KeepsName reports whether results retain the metric name, type and unit.
-func (w *Window) KeepsName() bool {
-	return w.Func == "" || w.Func == "last_over_time" || w.Func == "first_over_time"
-}
+// Traits returns the traits of Func.
+func (w *Window) Traits() Traits { return TraitsOf(w.Func) }
 
 // DoubtsCounter reports whether Prometheus annotates results for the metric with "might not be a counter".
 func (w *Window) DoubtsCounter(metric string) bool {
 	hasSuffix := func(suffix string) bool { return strings.HasSuffix(metric, suffix) }
-	return (w.Func == "rate" || w.Func == "increase") && metric != "" &&
+	return w.Traits().ChecksName && metric != "" &&
 		!slices.ContainsFunc([]string{"_total", "_sum", "_count", "_bucket"}, hasSuffix)
 }
 
@@ -174,14 +172,6 @@ func (w *Window) rangeArg(pos posrange.PositionRange) parser.Expr {
 	length := time.Duration(w.Range) * time.Millisecond
 	return &parser.MatrixSelector{VectorSelector: selector, Range: length, EndPos: pos.End}
 }
-
-// IsCounterFunc reports whether a PromQL function treats each decrease as a counter reset.
-func IsCounterFunc(name string) bool {
-	return name == "rate" || name == "irate" || name == "increase" || name == "resets"
-}
-
-// IsExtremeFunc reports whether a PromQL function returns the least or the greatest sample of a range.
-func IsExtremeFunc(name string) bool { return name == "min_over_time" || name == "max_over_time" }
 
 // Scan is a leaf of a plan: a selector and the function that is applied to its samples, as in rate(x[5m]).
 type Scan struct {

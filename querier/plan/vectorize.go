@@ -239,11 +239,11 @@ func isOrdered(n *Node) bool {
 // StateNeeds returns what the scan's range function needs of the running states of projections. It returns false if
 // states cannot answer the scan, or if it is an instant selector.
 func (s *Scan) StateNeeds() (_ states.Needs, ok bool) {
-	columns, ok := AggregateColumns[s.Func]
-	if !ok || s.IsInstant() || s.Threshold != nil {
+	needed := s.Traits().Columns
+	if needed == nil || s.IsInstant() || s.Threshold != nil {
 		return states.Needs{}, false
 	}
-	return states.NeedsOf(columns, s.Range)
+	return states.NeedsOf(needed, s.Range)
 }
 
 // maxProjectedRange is the longest window that reads projections, in ms. A longer window overlaps so many days that

@@ -146,14 +146,7 @@ func (f *Func) evalInstant(s *Samples, dst []stream.Point) []stream.Point {
 }
 
 // IgnoresTimes reports whether the window has a single step and a function that does not look at timestamps.
-func (f *Func) IgnoresTimes() bool {
-	switch f.Func {
-	case "avg_over_time", "count_over_time", "max_over_time", "min_over_time", "quantile_over_time",
-		"stddev_over_time", "stdvar_over_time", "sum_over_time":
-		return f.Steps.Len() == 1
-	}
-	return false
-}
+func (f *Func) IgnoresTimes() bool { return f.Traits().IgnoresTimes && f.Steps.Len() == 1 }
 
 // rangeFunc evaluates the samples [low, high), of which there is at least one, at a timestamp. Neither bound may
 // decrease between calls.

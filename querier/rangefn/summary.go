@@ -24,8 +24,8 @@ func (f SummaryFunc) Apply(values []float64, rows []uint32, summaries []downsamp
 	return n
 }
 
-// OfSummary returns the implementation of a range function of plan.AggregateColumns, or nil for any other name. All its
-// ranges must have the same Requested length. It is not safe for concurrent use.
+// OfSummary returns the implementation of a range function that has plan.Traits.Columns, or nil for any other name. All
+// its ranges must have the same Requested length. It is not safe for concurrent use.
 func OfSummary(name string) SummaryFunc {
 	switch name {
 	case "delta":

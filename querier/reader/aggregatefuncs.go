@@ -41,7 +41,7 @@ func (t *transitionSum) eval(low, high int) float64 {
 // load starts a new series.
 func (s *aggEvaluator) load(aggs *aggregates, function string) {
 	if s.aggs == nil { // This is the first series. All have the same function.
-		for _, c := range plan.AggregateColumns[function] {
+		for _, c := range plan.TraitsOf(function).Columns {
 			s.needs[c] = true
 		}
 		s.result = rangefn.OfSummary(function)

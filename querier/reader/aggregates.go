@@ -183,7 +183,7 @@ func (a *aggregates) drop(from int, remove func(i int) bool) {
 type call struct {
 	*rangefn.Func
 	aggEval aggEvaluator
-	scaled  bool                // see scaledFuncs
+	traits  plan.Traits         // of the window; looking them up at each step would be slow
 	widthAt func(t int64) int64 // see Reader.widthAt; nil if all ranges are aligned
 
 	isEstimatedAt func(t int64) bool // set together with widthAt
@@ -211,7 +211,7 @@ func (c *call) widen(start, end int64) (wideStart, wideEnd int64) {
 // boundary samples to answer that exactly, and widening would average two hours. So a range drops its first interval if
 // it has at most half of it. Minimum and maximum are still widened, so that they never miss a sample.
 func (c *call) narrow(a *aggregates, start, wideStart, end int64) int64 {
-	if start == wideStart || !c.isEstimatedAt(start) || plan.IsExtremeFunc(c.Window.Func) {
+	if start == wideStart || !c.isEstimatedAt(start) || c.traits.Extreme {
 		return wideStart
 	}
 	width := c.widthAt(start)
@@ -222,7 +222,7 @@ func (c *call) narrow(a *aggregates, start, wideStart, end int64) int64 {
 	}
 	// A counter needs the last sample of that interval, or the step from one interval to the next would be lost.
 	i, found := slices.BinarySearch(a.Columns[encoding.Time], intervalEnd)
-	if !found || !plan.IsCounterFunc(c.Window.Func) {
+	if !found || !c.traits.Counter {
 		return intervalEnd
 	}
 	// If the interval has a gap, that sample may be much older than its estimated time, and the step would be a spike.
@@ -234,10 +234,6 @@ func (c *call) narrow(a *aggregates, start, wideStart, end int64) int64 {
 	}
 	return last - 1 // Ranges are left-open.
 }
-
-// scaledFuncs lists the functions whose result is proportional to the range, and is therefore scaled from a widened
-// range to the requested one. rate is among them because it divides by the requested length.
-var scaledFuncs = []string{"count_over_time", "delta", "increase", "rate", "sum_over_time"}
 
 // overAggregates appends the result at each step before steps that has one. A widened range has a result only if
 // hasSample holds for the requested range, so that a series still begins and ends when it did.
@@ -269,7 +265,7 @@ func (c *call) overAggregates(
 		}
 		c.aggEval.move(wideStart, wideEnd)
 		if v, ok := c.aggEval.value(w); ok {
-			if widened && c.scaled {
+			if widened && c.traits.Proportional {
 				v *= float64(length) / float64(wideEnd-wideStart)
 			}
 			dst = append(dst, stream.Point{Step: step, V: v})

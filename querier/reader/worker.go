@@ -70,7 +70,7 @@ func newWorker(ctx context.Context, rd *Reader) *worker {
 	}
 
 	newCall := func(window *plan.Window) *call {
-		c := &call{Func: rangefn.New(window), scaled: slices.Contains(scaledFuncs, window.Func)}
+		c := &call{Func: rangefn.New(window), traits: window.Traits()}
 		if rd.coarse {
 			c.widthAt = rd.widthAt
 			c.isEstimatedAt = rd.isEstimatedAt
