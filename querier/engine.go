@@ -66,6 +66,10 @@ func (e engine) NewRangeQuery(
 	if err != nil {
 		return nil, err
 	}
+	// The limit applies to the whole query, so its pieces need no check.
+	if err := e.checkLength(ctx, queryMillis(q.statement, e.stores.cfg.LookbackDelta)); err != nil {
+		return nil, err
+	}
 	e.stores.recordRead(ctx, usage.AppendSelectors(nil, q.statement)...)
 	return q, nil
 }
@@ -86,9 +90,6 @@ func (e engine) newQuery(ctx context.Context, data storage.Queryable, parsed pla
 		return nil, err
 	}
 	if err := checkStatement(q.statement); err != nil {
-		return nil, err
-	}
-	if err := e.checkLength(ctx, queryMillis(q.statement, e.stores.cfg.LookbackDelta)); err != nil {
 		return nil, err
 	}
 
@@ -305,7 +306,7 @@ func (q *query) newEnv(ctx context.Context, scans *scanOpener) exec.Env {
 	env := exec.Env{
 		// The executor reads storage only through these callbacks, which are in scans.go, projections.go and fallback.go.
 		Open:       scans.openScan,
-		Projection: scans.projection,
+		Projection: func(sc *plan.Scan) exec.Projection { return scans.projections[sc] },
 		Fallback:   scans.fallback,
 
 		Analyze:       scans.analyze,

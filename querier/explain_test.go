@@ -88,12 +88,12 @@ func TestExplain(t *testing.T) {
 			s.setRetention(10, downsampledOnly)
 			return ""
 		case "backfill":
-			ls, err := s.Querier.Parser().ParseMetric(d.Input)
+			ls, err := s.Querier.Options().Parser.ParseMetric(d.Input)
 			require.NoError(t, err)
 			queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) { mustAppend(t, app, ls, times["to"], 1) })
 			return ""
 		case "delete":
-			matchers, err := s.Querier.Parser().ParseMetricSelector(d.Input)
+			matchers, err := s.Querier.Options().Parser.ParseMetricSelector(d.Input)
 			require.NoError(t, err)
 			tombstone, err := block.NewTombstone(times["from"], times["to"], time.Now(), matchers)
 			require.NoError(t, err)

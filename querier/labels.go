@@ -79,6 +79,14 @@ func (a *adapter) LabelValues(
 	return u.result("values of label " + name)
 }
 
+// metricNames returns the names of the metrics that match in [mint, maxt] (Unix ms).
+func (s *stores) metricNames(
+	ctx context.Context, mint, maxt int64, matchers ...*labels.Matcher,
+) ([]string, annotations.Annotations, error) {
+	a := &adapter{queryable: queryable{stores: s}, mint: mint, maxt: maxt} // A lookup of labels leaves nothing to close.
+	return a.LabelValues(ctx, model.MetricNameLabel, nil, matchers...)
+}
+
 // storedSelectors translates a selector into disjoint selectors on stored labels.
 // There can be several, because DCGM series store a renamed label under either name, such as Hostname or hostname.
 func (a *adapter) storedSelectors(s tenantSelector) [][]*labels.Matcher {
@@ -223,16 +231,22 @@ func (s *stores) labels(
 	return source.Union(recent, older), annos, nil
 }
 
-// ingestersServe reports whether the ingesters' answer to req includes all samples of the given blocks.
-func (s *stores) ingestersServe(ctx context.Context, req source.Request, blocks []*block.Manifest) bool {
-	req.Limit = 1
+// recentSummary describes the series that the ingesters have for req, without reading their samples.
+func (s *stores) recentSummary(ctx context.Context, req source.Request) (source.Summary, error) {
 	req.LabelsOnly = true
 	recent, err := s.ingesters.Scan(ctx, req)
 	if err != nil {
-		return false
+		return source.Summary{}, err
 	}
 	defer recent.Close()
-	return len(catalog.WithoutServed(blocks, recent.Summary().Blocks)) == 0
+	return recent.Summary(), nil
+}
+
+// ingestersServe reports whether the ingesters' answer to req includes all samples of the given blocks.
+func (s *stores) ingestersServe(ctx context.Context, req source.Request, blocks []*block.Manifest) bool {
+	req.Limit = 1
+	recent, err := s.recentSummary(ctx, req)
+	return err == nil && len(catalog.WithoutServed(blocks, recent.Blocks)) == 0
 }
 
 // maxMaskedSeries is the most series for which a label request checks whether they have been deleted.
@@ -251,7 +265,8 @@ func (s *stores) remainingLabels(
 	}
 	req.AllReplicas = true
 	req.PartialResponse = false // The caller would not see warnings.
-	if !s.hasFewSeries(ctx, req) {
+	req.Limit = maxMaskedSeries // Counting takes a scan of its own, because only one without samples stops at its limit.
+	if summary, err := s.recentSummary(ctx, req); err != nil || summary.Truncated {
 		return nil, false
 	}
 
@@ -282,17 +297,4 @@ func (s *stores) remainingLabels(
 			}
 		}
 	}
-}
-
-// hasFewSeries reports whether no ingester has more than maxMaskedSeries for req. It takes a scan of its own, because
-// only one without samples stops at its limit.
-func (s *stores) hasFewSeries(ctx context.Context, req source.Request) bool {
-	req.Limit = maxMaskedSeries
-	req.LabelsOnly = true
-	recent, err := s.ingesters.Scan(ctx, req)
-	if err != nil {
-		return false
-	}
-	defer recent.Close()
-	return !recent.Summary().Truncated
 }

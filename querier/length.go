@@ -27,12 +27,6 @@ func (q *Querier) CheckLength(ctx context.Context, millis float64) error {
 	return nil
 }
 
-// withoutLengthLimit returns a copy of e that ignores the maximum query length.
-func (e engine) withoutLengthLimit() engine {
-	e.checkLength = func(context.Context, float64) error { return nil }
-	return e
-}
-
 // queryMillis returns the length of the longest time range that a selector of s reads. The lookback delta counts as far
 // as it exceeds the default. Offsets only move a range, so they do not count.
 func queryMillis(s *parser.EvalStmt, defaultLookback time.Duration) float64 {

@@ -147,8 +147,7 @@ func (e engine) evaluatePiece(ctx context.Context, p *split.Piece, expr parser.E
 		Interval:      time.Duration(p.GetStep()) * time.Millisecond,
 		LookbackDelta: time.Duration(p.GetLookbackDelta()) * time.Millisecond,
 	}}
-	// The coordinator has checked the length of the whole query, or knows that it is exempt.
-	q, err := e.withoutLengthLimit().newQuery(ctx, queryable{stores: e.stores}, parsed)
+	q, err := e.newQuery(ctx, queryable{stores: e.stores}, parsed)
 	if err != nil {
 		return nil, series.Errorf(series.Internal, "prepare piece: %w", err) // The coordinator has accepted the query.
 	}

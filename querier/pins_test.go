@@ -72,7 +72,7 @@ func (s *catalogServer) restart(dir string) {
 }
 
 func (s *catalogServer) delete(selector string) {
-	matchers, err := s.Querier.Parser().ParseMetricSelector(selector)
+	matchers, err := s.Querier.Options().Parser.ParseMetricSelector(selector)
 	assert.NoError(s.T, err)
 	tombstone, err := block.NewTombstone(base, base+2*hour, time.Now(), matchers)
 	assert.NoError(s.T, err)

@@ -21,7 +21,6 @@ import (
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
-	"github.com/varvedb/varve/querier/exec"
 	"github.com/varvedb/varve/querier/merge"
 	"github.com/varvedb/varve/querier/plan"
 )
@@ -94,9 +93,6 @@ func (o *scanOpener) vectorize(ctx context.Context, root *plan.Node) *plan.Node 
 		return segments, strings.Join(source.Union(p.omitted), "; ")
 	})
 }
-
-// projection implements exec.Env.Projection.
-func (o *scanOpener) projection(sc *plan.Scan) exec.Projection { return o.projections[sc] }
 
 // finishVectors adds the annotations of the projections that a plan has read to its result, or derives a retry hint
 // from its error.

@@ -119,9 +119,6 @@ func (q *Querier) Config() Config { return q.cfg }
 // Options returns the querier's dependencies, with defaults applied, except Ingesters and Bucket.
 func (q *Querier) Options() Options { return q.opts }
 
-// Parser returns a parser that accepts the same PromQL as Engine.
-func (q *Querier) Parser() parser.Parser { return q.opts.Parser }
-
 // Features returns the registry in which the engine has recorded its features.
 func (q *Querier) Features() features.Collector { return q.features }
 

@@ -353,9 +353,7 @@ func (l *seriesList) switchTo(s *storedSeries) {
 
 // iterationError reports err, or else ctx.Err(), to RequestOptions.OnError and classifies it for the API.
 func iterationError(ctx context.Context, err error) error {
-	if err == nil {
-		err = ctx.Err()
-	}
+	err = cmp.Or(err, ctx.Err())
 	if err != nil {
 		reportError(ctx, err)
 	}

@@ -36,7 +36,7 @@ func BenchmarkRecordReads(b *testing.B) {
 			}
 		})
 		b.Run(tc.name+"/recording", func(b *testing.B) {
-			expr, err := s.Querier.Parser().ParseExpr(tc.query)
+			expr, err := s.Querier.Options().Parser.ParseExpr(tc.query)
 			require.NoError(b, err)
 			for b.Loop() {
 				reads.Add(queriertest.Tenant, usage.AppendSelectors(nil, expr)...)

@@ -34,15 +34,14 @@ func (s *splitter) recentSeries(ctx context.Context, tenant string, sc *plan.Sca
 		return n, nil
 	}
 
-	sample, err := s.stores.ingesters.Scan(ctx, source.Request{
-		Tenant: tenant, Selectors: (&plan.Request{Scan: sc}).Selectors(), LabelsOnly: true,
+	sample, err := s.stores.recentSummary(ctx, source.Request{
+		Tenant: tenant, Selectors: (&plan.Request{Scan: sc}).Selectors(),
 		Start: max(mint, maxt-time.Hour.Milliseconds()), End: maxt, Shard: encoding.Shard{Count: sampledShards},
 	})
 	if err != nil {
 		return 0, err
 	}
-	defer sample.Close()
-	n := sample.Summary().Series * sampledShards
+	n := sample.Series * sampledShards
 	s.recentCounts.Put(key, n, recentCountBytes)
 	return n, nil
 }

@@ -53,13 +53,9 @@ func checkRestriction(ctx context.Context, blocks []*block.Manifest) error {
 	return nil
 }
 
-// allPermitted returns a request for all series that the credential of ctx may read.
-// A nil selector matches every series.
-func allPermitted(ctx context.Context, tenant string, mint, maxt int64) source.Request {
-	return source.Request{
-		Tenant: tenant, Selectors: restrict(ctx, [][]*labels.Matcher{nil}), Start: mint, End: maxt,
-		LabelsOnly: true, AllReplicas: true,
-	}
+// allPermitted returns selectors for all series that the credential of ctx may read. A nil selector matches any series.
+func allPermitted(ctx context.Context) [][]*labels.Matcher {
+	return restrict(ctx, [][]*labels.Matcher{nil})
 }
 
 // FamilySuffixes lists the suffixes that each metric type appends to its family name.
@@ -89,7 +85,10 @@ func (q *Querier) Metadata(ctx context.Context, tenantID, family string) (map[st
 
 	// Metadata has no labels that a restriction could match. A family is therefore permitted if the ingesters hold a
 	// permitted series of it, such as latency_bucket for the histogram latency.
-	metrics, _, err := q.stores.ingesters.Labels(ctx, allPermitted(ctx, tenantID, 0, math.MaxInt64), model.MetricNameLabel)
+	req := source.Request{
+		Tenant: tenantID, Selectors: allPermitted(ctx), End: math.MaxInt64, LabelsOnly: true, AllReplicas: true,
+	}
+	metrics, _, err := q.stores.ingesters.Labels(ctx, req, model.MetricNameLabel)
 	if err != nil {
 		return nil, err
 	}
@@ -110,7 +109,7 @@ func (q *Querier) Metadata(ctx context.Context, tenantID, family string) (map[st
 
 // HeadStats is Recent.HeadStats for the permitted series. With a restriction, it does not count chunks.
 func (q *Querier) HeadStats(ctx context.Context, tenantID string) (*source.HeadStats, error) {
-	stats, err := q.stores.ingesters.HeadStats(ctx, tenantID, restrict(ctx, [][]*labels.Matcher{nil})...)
+	stats, err := q.stores.ingesters.HeadStats(ctx, tenantID, allPermitted(ctx)...)
 	if stats != nil && tenant.RestrictionFromContext(ctx).Applies() {
 		stats.Chunks = 0
 	}

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"net/http"
 
-	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/promql"
 
 	"github.com/varvedb/varve/pkg/budget"
@@ -59,7 +58,7 @@ func (q *Querier) evaluate(ctx context.Context, query rules.Query) (promql.Matri
 	engine.cache = nil
 	engine.parser = promparser.Parser{Limiter: &promparser.Limiter{Reserve: memory.Reserve}}
 	if query.Internal {
-		engine = engine.withoutLengthLimit()
+		engine.checkLength = func(context.Context, float64) error { return nil }
 	}
 
 	m, err := query.Exec(ctx, engine, q.Queryable())
@@ -93,11 +92,6 @@ func (q *Querier) MetricNames(ctx context.Context, mint, maxt int64) ([]string, 
 	defer memory.Close()
 	ctx, cancel := context.WithTimeout(ctx, q.cfg.Timeout)
 	defer cancel()
-	querier, err := q.Queryable().Querier(mint, maxt)
-	if err != nil {
-		return nil, err
-	}
-	defer querier.Close()
-	names, warnings, err := querier.LabelValues(ctx, model.MetricNameLabel, nil)
+	names, warnings, err := q.stores.metricNames(ctx, mint, maxt)
 	return names, errors.Join(append(warnings.AsErrors(), err)...)
 }

@@ -30,9 +30,8 @@ import (
 
 // splitter splits queries, and evaluates the pieces of other queriers.
 type splitter struct {
-	stores       *stores
-	queriers     func() []split.Querier // See [Options.Queriers].
-	splitSamples int64                  // See [Config.SplitSamples].
+	stores   *stores
+	queriers func() []split.Querier // See [Options.Queriers].
 
 	coordinator  *split.Coordinator
 	configHash   uint64
@@ -50,7 +49,6 @@ func newSplitter(q *Querier) *splitter {
 	return &splitter{
 		stores:       q.stores,
 		queriers:     q.opts.Queriers,
-		splitSamples: q.cfg.SplitSamples,
 		coordinator:  coordinator,
 		configHash:   xxhash.Sum64String(settings),
 		recentCounts: lru.New[uint64, int](recentCountsBytes),
@@ -72,7 +70,7 @@ func (s *splitter) split(ctx context.Context, q *query) (_ []split.Task, reason 
 	switch {
 	case err != nil:
 		return nil, "only queries of a single tenant are split"
-	case s.splitSamples == 0:
+	case s.stores.cfg.SplitSamples == 0:
 		return nil, "--query.split-samples is 0"
 	case len(queriers) < 2:
 		return nil, "no other querier with this version is active"
@@ -88,11 +86,11 @@ func (s *splitter) split(ctx context.Context, q *query) (_ []split.Task, reason 
 	all := slices.Collect(maps.Values(work))
 	total, recent := split.Sum(all)
 	reason = fmt.Sprintf("estimated work of %.0f samples, %.0f of them in ingesters; "+
-		"each piece needs %d (--query.split-samples)", total, recent, s.splitSamples)
+		"each piece needs %d (--query.split-samples)", total, recent, s.stores.cfg.SplitSamples)
 	if tenant.RestrictionFromContext(ctx).Applies() { // The estimate counts other series too.
 		reason = "by the estimated work (--query.split-samples)"
 	}
-	n := split.Count(all, s.splitSamples, len(queriers))
+	n := split.Count(all, s.stores.cfg.SplitSamples, len(queriers))
 	if n < 2 {
 		return nil, reason
 	}
@@ -226,7 +224,7 @@ func (s *splitter) cutBySeries(
 		for _, sc := range node.Scans() {
 			below = append(below, work[sc])
 		}
-		if split.WorthSharding(node, below, s.splitSamples) {
+		if split.WorthSharding(node, below, s.stores.cfg.SplitSamples) {
 			// Each querier plans the query again, so an index into FindShardable identifies the node.
 			nodes = append(nodes, uint32(i))
 			sharded = append(sharded, below...)
@@ -235,7 +233,7 @@ func (s *splitter) cutBySeries(
 	if len(nodes) == 0 {
 		return nil, "no subexpression that can run per shard reads enough for what it returns"
 	}
-	count := uint32(split.Count(sharded, s.splitSamples, min(n, encoding.MaxShards)))
+	count := uint32(split.Count(sharded, s.stores.cfg.SplitSamples, min(n, encoding.MaxShards)))
 	for index := range count {
 		p := q.newPiece()
 		p.Nodes = nodes

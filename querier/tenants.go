@@ -179,10 +179,7 @@ func (t *tenantsLeaf) RowsRead() (rows int64) {
 // avoid the error; see retryHints in scans.go.
 func (t *tenantsLeaf) Err() (first error) {
 	for _, l := range t.leaves {
-		err := l.Err()
-		if first == nil {
-			first = err
-		}
+		first = cmp.Or(first, l.Err())
 	}
 	return first
 }

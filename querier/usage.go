@@ -18,6 +18,7 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/pkg/usage"
+	"github.com/varvedb/varve/querier/plan"
 )
 
 // UsageRequest selects the metrics of a usage.Report.
@@ -89,9 +90,7 @@ func (s *stores) matchingMetrics(
 ) ([]string, error) {
 	ctx, endScope := budget.Scope(ctx) // A report makes many lookups, and keeps none of their results.
 	defer endScope(0)
-	a := &adapter{queryable: queryable{stores: s}, mint: mint.UnixMilli(), maxt: maxt.UnixMilli()}
-	defer a.Close()
-	names, _, err := a.LabelValues(ctx, model.MetricNameLabel, nil, selector...)
+	names, _, err := s.metricNames(ctx, mint.UnixMilli(), maxt.UnixMilli(), selector...)
 	return names, err
 }
 
@@ -136,23 +135,22 @@ func (s *stores) metricCosts(ctx context.Context, tenantID string) (metrics []us
 	return metrics, notes, nil
 }
 
-const dayMillis = int64(24 * time.Hour / time.Millisecond)
-
 // bytesPerDay returns the size of each metric's raw samples, and a note on what was measured. That is the last
 // compacted day. A new tenant has none, so its shorter blocks are scaled up to a day.
 func (s *stores) bytesPerDay(ctx context.Context, tenantID string) (bytes map[string]int64, note string, _ error) {
 	now := s.now().UnixMilli()
-	view, err := s.view(ctx, tenantID, now-2*dayMillis, now)
+	since := now - 2*plan.DayMillis
+	view, err := s.view(ctx, tenantID, since, now)
 	if err != nil {
 		return nil, "", err
 	}
-	blocks := slices.DeleteFunc(view.Raw(now-2*dayMillis, now), func(m *block.Manifest) bool { return m.OnlyReplacements })
+	blocks := slices.DeleteFunc(view.Raw(since, now), func(m *block.Manifest) bool { return m.OnlyReplacements })
 	if len(blocks) == 0 {
 		return nil, "Bytes per day are unknown, because the bucket has no block of the last two days.", nil
 	}
 	note = "Bytes per day are estimated from blocks that are not compacted yet, and include each ingester's copy."
 	for _, m := range slices.Backward(blocks) {
-		if m.To-m.From == dayMillis && m.To <= now {
+		if m.To-m.From == plan.DayMillis && m.To <= now {
 			blocks = []*block.Manifest{m}
 			note = "Bytes per day are those of the raw samples of " + cliutil.Day(m.From) + "."
 			break
@@ -170,7 +168,7 @@ func (s *stores) bytesPerDay(ctx context.Context, tenantID string) (bytes map[st
 			coveredTo = m.To
 		}
 	}
-	days := float64(coveredMillis) / float64(dayMillis)
+	days := float64(coveredMillis) / float64(plan.DayMillis)
 	for name, n := range bytes {
 		bytes[name] = int64(float64(n) / days)
 	}

@@ -69,12 +69,7 @@ func (r *Rule) Reach(t int64) time.Duration {
 
 // exprAt returns the rule's expression with start(), end() and durations such as [2 * 3h] evaluated for the step t.
 func (r *Rule) exprAt(t int64) parser.Expr {
-	// Preprocessing modifies the expression, so it needs a copy.
-	expr, err := promparser.Parser{Limiter: &promparser.Limiter{MaxBytes: MaxBytes}}.ParseExpr(r.Text())
-	if err != nil {
-		return r.Expr
-	}
-	expr, err = promql.PreprocessExpr(expr, time.UnixMilli(t), time.UnixMilli(t), 0)
+	expr, err := promql.PreprocessExpr(promparser.Copy(r.Expr), time.UnixMilli(t), time.UnixMilli(t), 0)
 	if err != nil { // Each evaluation of the rule fails in the same way.
 		return r.Expr
 	}

@@ -123,7 +123,7 @@ func (q Query) Exec(ctx context.Context, engine promql.QueryEngine, source stora
 	if q.OnAnnotations != nil {
 		q.OnAnnotations(result.Warnings)
 	}
-	return toMatrix(result)
+	return ToMatrix(result)
 }
 
 func (q Query) prepare(ctx context.Context, engine promql.QueryEngine, source storage.Queryable) (promql.Query, error) {
@@ -143,8 +143,8 @@ func (q Query) prepare(ctx context.Context, engine promql.QueryEngine, source st
 	return query, nil
 }
 
-// toMatrix converts the result of a range query, or of an instant query for a vector or a scalar, keeping its order.
-func toMatrix(result *promql.Result) (promql.Matrix, error) {
+// ToMatrix converts the result of a range query, or of an instant query for a vector or a scalar, keeping its order.
+func ToMatrix(result *promql.Result) (promql.Matrix, error) {
 	if result.Err != nil {
 		return nil, result.Err
 	}

@@ -161,7 +161,7 @@ func (a *API) parseDeletion(form url.Values) (t *block.Tombstone, maxt int64, er
 
 	var selectors []block.Selector
 	for _, text := range form["match[]"] {
-		matchers, err := a.querier.Parser().ParseMetricSelector(text)
+		matchers, err := a.querier.Options().Parser.ParseMetricSelector(text)
 		if err != nil {
 			return nil, 0, series.Errorf(series.Invalid, "invalid parameter %q: %w", "match[]", err)
 		}

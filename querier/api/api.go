@@ -123,7 +123,7 @@ func (a *API) newUpstream() http.Handler {
 	var override v1.OverrideErrorCode = overrideStatus // A struct literal cannot infer the type argument.
 	return upstream.NewHandler(upstream.Options{
 		Engine:         a.querier.Engine(),
-		Parser:         a.querier.Parser(),
+		Parser:         a.querier.Options().Parser,
 		Queryable:      a.querier.Budgeted(),
 		Exemplars:      a.querier.Queryable(),
 		LookbackDelta:  a.cfg.LookbackDelta,

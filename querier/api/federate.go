@@ -28,7 +28,7 @@ var federateFormats = []expfmt.Format{
 
 // serveFederate serves /federate: the latest sample of each series selected by match[], with its original timestamp.
 func (a *API) serveFederate(w http.ResponseWriter, r *http.Request) {
-	selectors, err := a.querier.Parser().ParseMetricSelectors(r.Form["match[]"])
+	selectors, err := a.querier.Options().Parser.ParseMetricSelectors(r.Form["match[]"])
 	if err != nil {
 		a.respondError(w, r, series.Errorf(series.Invalid, "invalid parameter %q: %w", "match[]", err))
 		return

@@ -238,8 +238,8 @@ func (n *node) setOperation(e *parser.BinaryExpr, left, right stream.Stream) (st
 	out.Open = func(part int) stream.Iterator {
 		var rest []stream.Iterator
 		for _, in := range []stream.Stream{left, right} {
-			for i := part; i < in.Parts; i += out.Parts {
-				rest = append(rest, in.Open(i))
+			if part < in.Parts {
+				rest = append(rest, in.Open(part))
 			}
 		}
 		return concatIterators(rest)

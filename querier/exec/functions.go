@@ -368,10 +368,7 @@ func (n *node) sorted(vector promql.Vector) promql.Vector {
 	// The function cannot be interrupted, and takes milliseconds to compare long labels, so it gets one pair at a time.
 	// It leaves b first unless a sorts before b, and the value of the first sample then says which.
 	pair := make(promql.Vector, 2)
-	slices.SortFunc(vector, func(a, b promql.Sample) int {
-		if err := n.x.ctx.Err(); err != nil {
-			panic(err)
-		}
+	sortFunc(n, vector, func(a, b promql.Sample) int {
 		pair[0] = promql.Sample{Metric: b.Metric, F: +1}
 		pair[1] = promql.Sample{Metric: a.Metric, F: -1}
 		c.values[0] = pair

@@ -454,22 +454,9 @@ func dropOmittedSteps(matrix promql.Matrix, steps plan.Steps) promql.Matrix {
 	return slices.DeleteFunc(matrix, func(s promql.Series) bool { return len(s.Floats)+len(s.Histograms) == 0 })
 }
 
-// fromEngine converts a result of Prometheus' engine.
+// fromEngine converts a vector or a matrix of Prometheus' engine.
 func (n *node) fromEngine(result parser.Value) (*table, error) {
-	var matrix promql.Matrix
-	switch result := result.(type) {
-	case promql.Matrix:
-		matrix = result
-	case promql.Vector:
-		for _, s := range result {
-			if s.H != nil {
-				matrix = append(matrix, promql.Series{Metric: s.Metric, Histograms: []promql.HPoint{{T: s.T, H: s.H}}})
-			} else {
-				matrix = append(matrix, promql.Series{Metric: s.Metric, Floats: []promql.FPoint{{T: s.T, F: s.F}}})
-			}
-		}
-	}
-
+	matrix, _ := rules.ToMatrix(&promql.Result{Value: result}) // It fails only for other types.
 	all := make([]stream.Series, 0, len(matrix))
 	bytes := 0
 	schema := stream.Schema{Has: func(string) bool { return true }, MixedMetadata: true}

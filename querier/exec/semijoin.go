@@ -29,8 +29,7 @@ func (n *node) buildJoinInputs(e *parser.BinaryExpr) ([]value, error) {
 		return nil, err
 	}
 	if mayReduce && !values[small].Histograms {
-		// The "one" side is the left with group_right. Otherwise it is the right, even in a one-to-one match.
-		smallIsOne := (small == 0) == (e.VectorMatching.Card == parser.CardOneToMany)
+		smallIsOne := plan.IsOneSide(e.VectorMatching, small)
 		if values[small].Stream, err = n.reduce(e, operands[large], values[small].Stream, smallIsOne); err != nil {
 			return nil, err
 		}

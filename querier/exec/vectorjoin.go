@@ -7,6 +7,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/querier/plan"
+	"github.com/varvedb/varve/querier/rangefn"
 	"github.com/varvedb/varve/querier/vector"
 )
 
@@ -61,7 +62,7 @@ func setOperationVectors(op parser.ItemType, groups vector.Groups, left, right v
 		for i, row := range v.Rows {
 			v.Rows[kept] = row
 			v.Values[kept] = v.Values[i]
-			kept += toInt(present.has(groupOf[row]) == wantMatch)
+			kept += rangefn.BoolToInt(present.has(groupOf[row]) == wantMatch)
 		}
 		return v.Truncate(kept)
 	}

@@ -9,6 +9,7 @@ import (
 	"github.com/prometheus/prometheus/promql/parser"
 
 	"github.com/varvedb/varve/querier/plan"
+	"github.com/varvedb/varve/querier/rangefn"
 	"github.com/varvedb/varve/querier/stream"
 	"github.com/varvedb/varve/querier/vector"
 )
@@ -105,23 +106,15 @@ func applyPairwise(e *parser.BinaryExpr, v vector.Vector, a, b []float64) vector
 		return v
 	}
 
-	// Copy every sample, but advance only past those that are kept. See toInt.
+	// Copy every sample, but advance only past those that are kept. A branch would often be mispredicted.
 	kept := 0
 	for i := range values {
 		holds := plan.Holds(op, a[i], b[i])
 		rows[kept] = rows[i]
 		values[kept] = values[i]
-		kept += toInt(holds)
+		kept += rangefn.BoolToInt(holds)
 	}
 	return v.Truncate(kept)
-}
-
-// toInt returns 1 for true and 0 for false. It compiles without a branch, which a filter would often mispredict.
-func toInt(b bool) (n int) {
-	if b {
-		n = 1
-	}
-	return n
 }
 
 // relabel evaluates label_replace and label_join, once for each distinct combination of their source labels.

@@ -218,9 +218,7 @@ func (s *Set) Status() (annos annotations.Annotations, err error) {
 	for _, sel := range s.in.selections() {
 		warnings, selErr := sel.Status()
 		annos.Merge(warnings)
-		if err == nil {
-			err = selErr
-		}
+		err = cmp.Or(err, selErr)
 	}
 	return annos, err
 }

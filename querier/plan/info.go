@@ -30,8 +30,7 @@ func (n *Node) IsInfo() bool { return n.FuncName() == "info" }
 // infoFallback leaves a call of info to the engine. Only its first argument is an input.
 func infoFallback(n *Node) *Node {
 	args := n.Expr.(*parser.Call).Args
-	n.Op = OpFallback
-	n.Reason = ReasonFunction
+	n.fallBack(ReasonFunction)
 	n.Inputs = n.Inputs[:1]
 	n.Selector = &parser.VectorSelector{LabelMatchers: block.MetricSelector("target_info")}
 	if len(args) > 1 {

@@ -73,8 +73,7 @@ func (p planner) pushDownRangeFunctions(n *Node) *Node {
 	instant, _ := call.Args[at].(*parser.VectorSelector)
 	traits, isKnown := rangeFuncs[name]
 	if !isKnown && instant == nil { // No assumption about its names, annotations or start timestamps would be safe.
-		operand.Op = OpFallback
-		operand.Reason = ReasonFunction
+		operand.fallBack(ReasonFunction)
 	}
 	switch {
 	case operand.IsWholeFallback():
@@ -181,29 +180,25 @@ func classifyCalls(n *Node) *Node {
 		// OpAbsent, OpScalar and OpHistogramQuantile are spelled like their functions.
 		n.Op = Op(name)
 	default:
-		n.Op = OpFallback
-		n.Reason = ReasonFunction
+		n.fallBack(ReasonFunction)
 	}
 	return n
 }
 
-// markFallbacks leaves the constructs without an operator to the engine. Their inputs are still executed as usual.
+// markFallbacks leaves the constructs without an operator to the engine.
 func markFallbacks(n *Node) *Node {
 	switch e := n.Expr.(type) {
 	case *parser.MatrixSelector: // pushDownRangeFunctions has absorbed those that are the argument of a function.
 		return wholeFallback(n, ReasonResultType)
 	case *parser.AggregateExpr:
 		if e.Op == parser.LIMIT_RATIO {
-			n.Op = OpFallback
-			n.Reason = ReasonFunction
+			n.fallBack(ReasonFunction)
 		}
 	case *parser.BinaryExpr:
 		if m := e.VectorMatching; m != nil && (m.FillValues.LHS != nil || m.FillValues.RHS != nil) {
-			n.Op = OpFallback
-			n.Reason = ReasonModifier
+			n.fallBack(ReasonModifier)
 		} else if isTrim(e.Op) {
-			n.Op = OpFallback
-			n.Reason = ReasonHistograms
+			n.fallBack(ReasonHistograms)
 		}
 	}
 	return n
@@ -321,18 +316,21 @@ func inputLabels(n *Node, i int, out UsedLabels) UsedLabels {
 		if !m.On && len(m.MatchingLabels) > 0 {
 			return all
 		}
-		// The "one" side is the left operand with group_right, and otherwise the right one.
-		oneSide := (i == 0) == (m.Card == parser.CardOneToMany)
 		keepsOnlyMatching := m.On && m.Card == parser.CardOneToOne
 		// The result takes no labels from such an input except those that the matching names. For example, a * on
 		// (node) group_left (rack) b needs only node and rack from b. The operator "or" is the exception, because it
 		// returns the series of its right operand whole.
-		if (oneSide && e.Op != parser.LOR) || keepsOnlyMatching {
+		if (IsOneSide(m, i) && e.Op != parser.LOR) || keepsOnlyMatching {
 			out = UsedLabels{}.with(m.Include...)
 		}
 		return out.with(m.MatchingLabels...) // default matching compares series IDs
 	}
 	return out
+}
+
+// IsOneSide reports whether operand i of a join is its "one" side: the left with group_right, and otherwise the right.
+func IsOneSide(m *parser.VectorMatching, i int) bool {
+	return (i == 0) == (m.Card == parser.CardOneToMany)
 }
 
 // Apply evaluates a binary operator on two floats. It returns false if a comparison without the bool modifier filters

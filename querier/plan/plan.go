@@ -283,6 +283,12 @@ func shallowCopy(expr parser.Expr) parser.Expr {
 	return c.Interface().(parser.Expr)
 }
 
+// fallBack leaves n to the engine. Its inputs are still executed as usual.
+func (n *Node) fallBack(reason string) {
+	n.Op = OpFallback
+	n.Reason = reason
+}
+
 // wholeFallback returns a node that leaves all of n.Expr to the engine.
 // Its operands must be literals or selectors.
 func wholeFallback(n *Node, reason string) *Node {
@@ -325,8 +331,7 @@ func (p planner) lowerSubquery(n *Node, s *parser.SubqueryExpr) *Node {
 		return wholeFallback(n, ReasonModifier)
 	}
 	if !isFixed {
-		n.Op = OpFallback
-		n.Reason = ReasonModifier
+		n.fallBack(ReasonModifier)
 		n.Inputs = []*Node{p.lower(s.Expr, inner)}
 		return n
 	}
@@ -348,15 +353,19 @@ func fixedOffset(steps Steps, offset time.Duration, at *int64) (int64, bool) {
 }
 
 func isSelectorWithAt(expr parser.Expr) bool {
+	selector, ok := unwrap(expr).(*parser.VectorSelector)
+	return ok && selector.Timestamp != nil
+}
+
+// unwrap returns expr without the nodes around it that do not affect its value.
+func unwrap(expr parser.Expr) parser.Expr {
 	switch e := expr.(type) {
 	case *parser.ParenExpr:
-		return isSelectorWithAt(e.Expr)
+		return unwrap(e.Expr)
 	case *parser.StepInvariantExpr:
-		return isSelectorWithAt(e.Expr)
-	case *parser.VectorSelector:
-		return e.Timestamp != nil
+		return unwrap(e.Expr)
 	}
-	return false
+	return expr
 }
 
 // Contains reports whether node, or any node under it, matches.
@@ -374,16 +383,8 @@ func Contains(node parser.Node, match func(parser.Node) bool) bool {
 
 // StringArg returns the value of a string argument.
 func StringArg(arg parser.Expr) string {
-	for {
-		switch a := arg.(type) {
-		case *parser.ParenExpr:
-			arg = a.Expr
-		case *parser.StepInvariantExpr:
-			arg = a.Expr
-		case *parser.StringLiteral:
-			return a.Val
-		default:
-			return ""
-		}
+	if literal, ok := unwrap(arg).(*parser.StringLiteral); ok {
+		return literal.Val
 	}
+	return ""
 }

@@ -95,9 +95,7 @@ func needsInputOrder(n *Node, i int, needed bool) bool {
 		return SelectsSeries(e.Op) || (needed && n.Steps.Len() == 1 && grouped)
 	case *parser.BinaryExpr:
 		if m := e.VectorMatching; m != nil && n.Op == OpBinary && e.Op != parser.LOR {
-			// The result has the order of the right operand with group_right, and otherwise that of the left.
-			givesOrder := (i == 1) == (m.Card == parser.CardOneToMany)
-			return needed && givesOrder
+			return needed && !IsOneSide(m, i) // The result has the order of the "many" side.
 		}
 	}
 	if n.Op == OpSubquery {

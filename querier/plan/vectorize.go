@@ -165,13 +165,8 @@ func returnsStoredSeries(n *Node) bool {
 // isLookupSide reports whether input i of n is the side of a join that streams would hold in a hash table too.
 func isLookupSide(n *Node, i int) bool {
 	e, ok := n.Expr.(*parser.BinaryExpr)
-	if !ok || e.VectorMatching == nil || !e.VectorMatching.On || e.Op == parser.LOR {
-		return false
-	}
-	if e.VectorMatching.Card == parser.CardOneToMany {
-		return i == 0
-	}
-	return i == 1
+	matchesOnLabels := ok && e.VectorMatching != nil && e.VectorMatching.On
+	return matchesOnLabels && e.Op != parser.LOR && IsOneSide(e.VectorMatching, i)
 }
 
 // overlaps returns the intersections of two lists of sorted and disjoint segments.

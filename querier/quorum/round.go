@@ -250,10 +250,10 @@ func (rd *round[T]) allTimedOut() bool {
 }
 
 func (r *read) timeout(member int) time.Duration {
-	if r.view.Members[member].Suspect {
+	if !r.isReliable(member) {
 		return r.store.timeouts.short()
 	}
-	return r.store.timeouts.get(r.name(member))
+	return r.store.timeouts.base
 }
 
 func (r *read) markFailed(member int, err error) {

@@ -18,13 +18,6 @@ type timeouts struct {
 
 func newTimeouts(base time.Duration) *timeouts { return &timeouts{base: base} }
 
-func (t *timeouts) get(name string) time.Duration {
-	if t.isSlow(name) {
-		return t.short()
-	}
-	return t.base
-}
-
 func (t *timeouts) short() time.Duration { return min(shortTimeout, t.base) }
 
 // isSlow reports whether the ingester was slow recently and has not responded in time since.

@@ -9,15 +9,15 @@ import (
 
 func TestTimeoutShortenedForSlowIngester(t *testing.T) {
 	long := newTimeouts(time.Hour)
-	require.Equal(t, time.Hour, long.get("a"))
+	require.False(t, long.isSlow("a"))
 	long.markSlow("a")
-	require.Less(t, long.get("a"), time.Second)
-	require.Equal(t, time.Hour, long.get("b"))
+	require.True(t, long.isSlow("a"))
+	require.Less(t, long.short(), time.Second)
+	require.False(t, long.isSlow("b"))
 	long.markHealthy("b")
 	long.markHealthy("a")
-	require.Equal(t, time.Hour, long.get("a"))
+	require.False(t, long.isSlow("a"))
 
 	short := newTimeouts(time.Millisecond)
-	short.markSlow("a")
-	require.Equal(t, time.Millisecond, short.get("a"), "the shortened timeout must not exceed the base timeout")
+	require.Equal(t, time.Millisecond, short.short(), "the shortened timeout must not exceed the base timeout")
 }

@@ -3,6 +3,7 @@ package rangefn
 import (
 	"math"
 	"math/bits"
+	"slices"
 	"time"
 	"unsafe"
 
@@ -302,9 +303,9 @@ func (f *fastPath) countTransitions(decreases bool) {
 	for i := range f.counts {
 		v := f.At(i)
 		if decreases {
-			n += boolToInt(v < prev)
+			n += BoolToInt(v < prev)
 		} else {
-			n += boolToInt(v != prev) & boolToInt(!math.IsNaN(v) || !math.IsNaN(prev))
+			n += BoolToInt(v != prev) & BoolToInt(!math.IsNaN(v) || !math.IsNaN(prev))
 		}
 		f.counts[i] = n
 		prev = v
@@ -378,7 +379,7 @@ func quickselect(keys []int64, n int) {
 		less := 0
 		for i, k := range rest {
 			rest[i], rest[less] = rest[less], k
-			less += boolToInt(k < pivot)
+			less += BoolToInt(k < pivot)
 		}
 		if n < low+less {
 			high = low + less
@@ -390,7 +391,7 @@ func quickselect(keys []int64, n int) {
 		same := 0
 		for i, k := range rest {
 			rest[i], rest[same] = rest[same], k
-			same += boolToInt(k == pivot)
+			same += BoolToInt(k == pivot)
 		}
 		low += less + same
 		if n < low {
@@ -399,8 +400,8 @@ func quickselect(keys []int64, n int) {
 	}
 }
 
-// boolToInt compiles to branch-free code.
-func boolToInt(b bool) int {
+// BoolToInt returns 1 for true and 0 for false. It compiles to branch-free code.
+func BoolToInt(b bool) int {
 	if b {
 		return 1
 	}
@@ -409,17 +410,10 @@ func boolToInt(b bool) int {
 
 // extremeKey returns the largest key, or the smallest if sign is -1.
 func extremeKey(sign int64, keys []int64) int64 {
-	best := keys[0]
 	if sign < 0 {
-		for _, k := range keys {
-			best = min(best, k)
-		}
-		return best
+		return slices.Min(keys)
 	}
-	for _, k := range keys {
-		best = max(best, k)
-	}
-	return best
+	return slices.Max(keys)
 }
 
 // slidingExtremes is the state of fastPath.extreme. It is a two-stack queue: the range is split at mid, with suffix

@@ -60,7 +60,7 @@ func (r *sortedRange) slide(keys []int64, low, high int) []int64 {
 func lowerBound(sorted []int64, key int64) int {
 	i := 0
 	for n := len(sorted); n > 0; n /= 2 {
-		mask := -boolToInt(sorted[i+n/2] < key) // All ones if the key is in the upper half.
+		mask := -BoolToInt(sorted[i+n/2] < key) // All ones if the key is in the upper half.
 		i += (n - n/2) & mask
 	}
 	return i

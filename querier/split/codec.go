@@ -134,7 +134,7 @@ func encodeAnnotations(annos annotations.Annotations, query string) (out []*quer
 		if steps.IsSummary(err) {
 			encoded.Occurrences = encodeOccurrences(err)
 		}
-		if a, ok := errors.AsType[promqlAnnotation](err); ok {
+		if a, ok := errors.AsType[steps.PromQLAnnotation](err); ok {
 			a.SetQuery(query)
 		}
 		encoded.Text = []byte(err.Error())
@@ -154,15 +154,7 @@ func decodeAnnotations(in []*querierpb.Annotation) (annos annotations.Annotation
 	return annos
 }
 
-// promqlAnnotation is the interface through which Prometheus merges annotations and adds their positions.
-type promqlAnnotation interface {
-	error
-	Unwrap() error
-	SetQuery(query string)
-	Merge(other error) error
-}
-
-// remoteAnnotation is a promqlAnnotation from another querier.
+// remoteAnnotation is a steps.PromQLAnnotation from another querier.
 type remoteAnnotation struct {
 	encoded      *querierpb.Annotation
 	showPosition bool
@@ -224,7 +216,7 @@ func decodeOccurrences(o *querierpb.Occurrences, info bool) error {
 	// doubles its count.
 	sum, power := one(o.MinTime), one(o.MaxTime)
 	for n := o.Count - 1; n > 0; n >>= 1 {
-		a, _ := errors.AsType[promqlAnnotation](power)
+		a, _ := errors.AsType[steps.PromQLAnnotation](power)
 		if n&1 == 1 {
 			sum = a.Merge(sum)
 		}

@@ -119,14 +119,16 @@ func MergeAnnotations(pieces ...annotations.Annotations) (merged annotations.Ann
 	return merged
 }
 
-// mutableAnnotation is an annotation of the PromQL engine. It shows its position in the query once it has the query.
-type mutableAnnotation interface {
+// PromQLAnnotation is an annotation of the PromQL engine. It shows its position in the query once it has the query.
+type PromQLAnnotation interface {
 	error
-	SetQuery(string)
+	Unwrap() error
+	SetQuery(query string)
+	Merge(other error) error
 }
 
 func clone(annotation error) error {
-	if _, ok := annotation.(mutableAnnotation); !ok {
+	if _, ok := annotation.(PromQLAnnotation); !ok {
 		return annotation
 	}
 	c := reflect.New(reflect.TypeOf(annotation).Elem()) // The types are unexported and have no method to copy them.
@@ -138,7 +140,7 @@ func clone(annotation error) error {
 // PromQL and of metric aliases. Those about retention and accuracy describe a range, or the blocks chosen for it.
 func Composes(annotation error) bool {
 	// An annotation of PromQL has a position, so its text changes once it is given a query.
-	if positioned, ok := clone(annotation).(mutableAnnotation); ok {
+	if positioned, ok := clone(annotation).(PromQLAnnotation); ok {
 		positioned.SetQuery("query")
 		if positioned.Error() != annotation.Error() {
 			return true

@@ -66,7 +66,7 @@ func Analyze(s parser.EvalStmt) (_ Reach, ok bool) {
 	}
 	return Reach{
 		MinOffset: mint, MaxOffset: maxt,
-		SkipsSamples: skipsSamples(s), Summaries: plan.Contains(s.Expr, isHistogramQuantile),
+		SkipsSamples: skipsSamples(s), Summaries: calls(s.Expr, "histogram_quantile"),
 	}, true
 }
 
@@ -88,14 +88,12 @@ func skipsSamples(s parser.EvalStmt) bool {
 	return false
 }
 
-func isHistogramQuantile(node parser.Node) bool {
-	call, ok := node.(*parser.Call)
-	return ok && strings.HasPrefix(call.Func.Name, "histogram_quantile")
-}
-
-func isSort(node parser.Node) bool {
-	call, ok := node.(*parser.Call)
-	return ok && strings.HasPrefix(call.Func.Name, "sort")
+// calls reports whether expr calls a function whose name has the prefix.
+func calls(expr parser.Expr, prefix string) bool {
+	return plan.Contains(expr, func(node parser.Node) bool {
+		call, ok := node.(*parser.Call)
+		return ok && strings.HasPrefix(call.Func.Name, prefix)
+	})
 }
 
 // usesRange reports whether the result of a step may depend on which other steps are evaluated with it.
@@ -109,22 +107,17 @@ func usesRange(expr parser.Expr) bool {
 			return callsRange(n.RangeExpr)
 		case *parser.SubqueryExpr:
 			// sort warns only if the subquery has several steps, which it may not have in a piece.
-			return n.Timestamp != nil || n.StartOrEnd != 0 || plan.Contains(n.Expr, isSort) ||
+			return n.Timestamp != nil || n.StartOrEnd != 0 || calls(n.Expr, "sort") ||
 				callsRange(n.OriginalOffsetExpr) || callsRange(n.RangeExpr) || callsRange(n.StepExpr)
 		case *parser.Call:
 			return n.Func.Name == "start" || n.Func.Name == "end" || n.Func.Name == "range"
 		case *parser.AggregateExpr:
-			// limitk depends on the order of its input. Parameters are validated over all steps at once.
-			return n.Op == parser.LIMITK || (n.Param != nil && plan.Contains(n.Param, isCall))
+			// limitk depends on the order of its input. A parameter is validated over all steps at once, and any call
+			// can make it vary.
+			return n.Op == parser.LIMITK || (n.Param != nil && calls(n.Param, ""))
 		}
 		return false
 	})
-}
-
-// isCall matches the nodes through which a scalar can vary over time.
-func isCall(node parser.Node) bool {
-	_, ok := node.(*parser.Call)
-	return ok
 }
 
 // callsRange reports whether a duration expression, which may be nil, contains range().
