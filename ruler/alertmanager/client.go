@@ -82,7 +82,7 @@ type endpoint struct {
 	lookup string // "dns", "dnssrv", or empty if the host is used as it is.
 	url    *url.URL
 	config commonconfig.HTTPClientConfig
-	client *http.Client // Set by NewClient.
+	do     func(*http.Request) (*http.Response, error) // Set by NewClient.
 }
 
 func parseAlertmanagers(c Config) (list []endpoint, err error) {
@@ -149,9 +149,46 @@ func (am endpoint) resolve(ctx context.Context, resolver Resolver) (addresses []
 	return []string{am.url.Host}, nil
 }
 
-// apiURL returns the root of the API at one of the addresses, without credentials.
-func (am endpoint) apiURL(address string) *url.URL {
-	return &url.URL{Scheme: am.url.Scheme, Host: address, Path: path.Join("/", am.url.Path, "api/v2")}
+// server is one of the Alertmanagers behind an endpoint.
+type server struct {
+	base *url.URL // The root of its API, without credentials.
+	do   func(*http.Request) (*http.Response, error)
+}
+
+// at returns the server at one of the addresses.
+func (am endpoint) at(address string) server {
+	base := &url.URL{Scheme: am.url.Scheme, Host: address, Path: path.Join("/", am.url.Path, "api/v2")}
+	return server{base: base, do: am.do}
+}
+
+// call passes the response to read, unless that is nil. Its errors omit the response, which may quote credentials.
+func (a server) call(
+	ctx context.Context, method string, u *url.URL, body []byte, read func(*http.Response) error,
+) error {
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	req, err := http.NewRequestWithContext(ctx, method, u.String(), bytes.NewReader(body))
+	if err != nil {
+		return err
+	}
+	req.Header.Set("Content-Type", "application/json")
+	resp, err := a.do(req)
+	if err != nil {
+		return err
+	}
+	defer resp.Body.Close()
+	switch {
+	case resp.StatusCode/100 != 2:
+		return fmt.Errorf("%s: bad response status %d", req.URL, resp.StatusCode)
+	case resp.Request.Method != method: // net/http follows a 301, 302 or 303 with a GET that has no body.
+		return fmt.Errorf("%s: a redirect has turned the request into a %s", req.URL, resp.Request.Method)
+	case read == nil:
+		return nil
+	}
+	if err := read(resp); err != nil {
+		return fmt.Errorf("%s: read response: %w", req.URL, err)
+	}
+	return nil
 }
 
 const (
@@ -171,7 +208,6 @@ type Client struct {
 	externalURL   *url.URL
 	alertmanagers []endpoint
 	resolver      Resolver
-	do            func(*http.Client, *http.Request) (*http.Response, error)
 	// silencing admits one new silence of each tenant, so that concurrent ones cannot together exceed its limits.
 	silencing *fair.Gate
 
@@ -187,10 +223,10 @@ type Client struct {
 	targets map[string]*target // By URL.
 }
 
-// target is one Alertmanager.
+// target is a server that gets alerts.
 type target struct {
-	url     string // Without credentials.
-	client  *http.Client
+	server
+	url     string      // That of its alerts.
 	queue   fairQueue   // Guarded by Client.mu.
 	failing atomic.Bool // The last request failed.
 	wake    chan struct{}
@@ -203,43 +239,38 @@ func NewClient(h *host.Host, cfg Config, opts Options) (*Client, error) {
 	if err != nil {
 		return nil, err
 	}
+	do := opts.Do
+	if do == nil {
+		do = (*http.Client).Do
+	}
 	for i, am := range list {
-		if list[i].client, err = secret.NewClient(am.config, "alertmanager"); err != nil {
+		client, err := secret.NewClient(am.config, "alertmanager")
+		if err != nil {
 			return nil, fmt.Errorf("--alertmanager.url: URL %d: %w", i+1, err)
 		}
+		list[i].do = func(req *http.Request) (*http.Response, error) { return do(client, req) }
 	}
-	factory := promauto.With(h.Registerer)
-	byTarget := []string{"alertmanager"}
+	const label = "alertmanager"
 	c := &Client{
 		host:          h,
 		externalURL:   cfg.ExternalURL,
 		silencing:     fair.NewGate(math.MaxInt32, host.OnePerTenant),
 		alertmanagers: list,
 		resolver:      cmp.Or[Resolver](opts.Resolver, net.DefaultResolver),
-		do:            opts.Do,
 		addresses:     make([][]string, len(list)),
 		targets:       map[string]*target{},
 		unheard:       rate.Sometimes{Interval: time.Hour},
-		sent: factory.NewCounterVec(prometheus.CounterOpts{
-			Name: "prometheus_notifications_sent_total", Help: "Alerts that an Alertmanager has accepted.",
-		}, byTarget),
-		dropped: factory.NewCounterVec(prometheus.CounterOpts{
-			Name: "prometheus_notifications_dropped_total", Help: "Alerts that were lost to a failed request or a full queue.",
-		}, byTarget),
-		queued: factory.NewGaugeVec(prometheus.GaugeOpts{
-			Name: "prometheus_notifications_queue_length", Help: "Alerts that are waiting for an Alertmanager.",
-		}, byTarget),
-		up: factory.NewGaugeVec(prometheus.GaugeOpts{
-			Name: "varve_ruler_alertmanager_up",
-			Help: "Whether an Alertmanager accepted the last batch of alerts. Empty batches are sent while none fire.",
-		}, byTarget),
+
+		sent: h.NewCounter("prometheus_notifications_sent_total", "Alerts that an Alertmanager has accepted.", label),
+		dropped: h.NewCounter("prometheus_notifications_dropped_total",
+			"Alerts that were lost to a failed request or a full queue.", label),
+		queued: h.NewGaugeVec("prometheus_notifications_queue_length", "Alerts that are waiting for an Alertmanager.", label),
+		up: h.NewGaugeVec("varve_ruler_alertmanager_up",
+			"Whether an Alertmanager accepted the last batch of alerts. Empty batches are sent while none fire.", label),
 	}
-	factory.NewGaugeFunc(prometheus.GaugeOpts{
+	promauto.With(h.Registerer).NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "prometheus_notifications_alertmanagers_discovered", Help: "Alertmanagers that alerts are sent to.",
 	}, func() float64 { return float64(len(c.URLs())) })
-	if c.do == nil {
-		c.do = (*http.Client).Do
-	}
 	return c, nil
 }
 
@@ -313,11 +344,11 @@ func (c *Client) drain() {
 	c.running.Wait()
 }
 
-// discover returns the client for the URL of each Alertmanager. A failed lookup keeps the previous addresses.
-func (c *Client) discover(ctx context.Context) map[string]*http.Client {
+// discover returns the Alertmanagers, by the URL of their alerts. A failed lookup keeps the previous addresses.
+func (c *Client) discover(ctx context.Context) map[string]server {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
-	clients := map[string]*http.Client{}
+	servers := map[string]server{}
 	for i, am := range c.alertmanagers {
 		if addresses, err := am.resolve(ctx, c.resolver); len(addresses) > 0 {
 			c.addresses[i] = addresses
@@ -325,26 +356,27 @@ func (c *Client) discover(ctx context.Context) map[string]*http.Client {
 			c.host.Logger.Warn("failed to resolve Alertmanager", "host", am.url.Host, "err", err)
 		}
 		for _, address := range c.addresses[i] {
-			clients[am.apiURL(address).JoinPath("alerts").String()] = am.client
+			s := am.at(address)
+			servers[s.base.JoinPath("alerts").String()] = s
 		}
 	}
-	return clients
+	return servers
 }
 
 // setTargets starts the new targets, and stops those that are gone.
-func (c *Client) setTargets(ctx context.Context, clients map[string]*http.Client) {
+func (c *Client) setTargets(ctx context.Context, servers map[string]server) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for u, t := range c.targets {
-		if clients[u] == nil {
+		if _, exists := servers[u]; !exists {
 			t.cancel()
 			delete(c.targets, u)
 		}
 	}
-	for u, client := range clients {
+	for u, s := range servers {
 		if c.targets[u] == nil {
 			ctx, cancel := context.WithCancel(ctx)
-			t := &target{url: u, client: client, wake: make(chan struct{}, 1), cancel: cancel}
+			t := &target{server: s, url: u, wake: make(chan struct{}, 1), cancel: cancel}
 			c.targets[u] = t
 			c.dropped.WithLabelValues(u) // An alert on its rate needs the initial zero.
 			c.running.Go(func() { c.serve(ctx, t) })
@@ -404,7 +436,7 @@ func (c *Client) serve(ctx context.Context, t *target) {
 
 // deliver sends a batch and records the outcome.
 func (c *Client) deliver(ctx context.Context, t *target, batch []*notification) {
-	err := c.post(ctx, t, batch)
+	err := t.post(ctx, batch)
 	if ctx.Err() != nil {
 		return
 	}
@@ -427,32 +459,16 @@ func (c *Client) nextBatch(t *target) []*notification {
 	return batch
 }
 
-func (c *Client) post(ctx context.Context, t *target, batch []*notification) error {
+func (a server) post(ctx context.Context, batch []*notification) error {
 	body, err := json.Marshal(batch)
 	if err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
-	defer cancel()
-	req, err := http.NewRequestWithContext(ctx, http.MethodPost, t.url, bytes.NewReader(body))
-	if err != nil {
-		return err
-	}
-	req.Header.Set("Content-Type", "application/json")
-	resp, err := c.do(t.client, req)
-	if err != nil {
-		return err
-	}
-	defer resp.Body.Close()
-	_, _ = io.Copy(io.Discard, resp.Body) // Lets the connection be reused. Not logged, as it may quote credentials.
-	if resp.StatusCode/100 != 2 {
-		return fmt.Errorf("bad response status %s", resp.Status)
-	}
-	if resp.Request.Method != http.MethodPost { // net/http follows a 301, 302 or 303 with a GET that has no body.
-		return errors.New("request was redirected without its alerts")
-	}
-	if strings.HasPrefix(resp.Header.Get("Content-Type"), "text/html") {
-		return errors.New("response is a web page, not that of an Alertmanager")
-	}
-	return nil
+	return a.call(ctx, http.MethodPost, a.base.JoinPath("alerts"), body, func(resp *http.Response) error {
+		_, _ = io.Copy(io.Discard, resp.Body) // Lets the connection be reused.
+		if strings.HasPrefix(resp.Header.Get("Content-Type"), "text/html") {
+			return errors.New("it is a web page, not that of an Alertmanager")
+		}
+		return nil
+	})
 }

@@ -88,8 +88,8 @@ func (m silenceMatcher) matchType() labels.MatchType {
 	return labels.MatchNotEqual
 }
 
-// silencer holds what the decisions need to know of a tenant.
-type silencer struct {
+// TenantAlerts is what the rulers know of a tenant's alerts, by which one request about silences is decided.
+type TenantAlerts struct {
 	tenantValue string // Of tenantLabel on its alerts. It is empty for the default tenant.
 	alertNames  map[string]bool
 	alerts      []labels.Labels        // Pending and firing.
@@ -97,15 +97,26 @@ type silencer struct {
 	incomplete  bool                   // Some ruler has not answered.
 }
 
-// Alerts is what the rulers know of a tenant's alerts.
-type Alerts struct {
-	Tenant     string
-	Names      []string        // Of its alerting rules.
-	Active     []labels.Labels // Pending and firing.
-	Incomplete bool            // Some ruler has not answered.
+// NewTenantAlerts returns a TenantAlerts without rules or alerts. incomplete says that some ruler has not answered.
+func (c *Client) NewTenantAlerts(tenant string, incomplete bool) *TenantAlerts {
+	return &TenantAlerts{
+		tenantValue: c.tenantLabelValue(tenant), alertNames: map[string]bool{}, postings: map[labels.Label][]int{},
+		incomplete: incomplete,
+	}
 }
 
-// ErrRulesIncomplete is the error of a request that cannot be decided while Alerts.Incomplete is set.
+// AddRule adds the name of an alerting rule.
+func (t *TenantAlerts) AddRule(name string) { t.alertNames[name] = true }
+
+// AddAlert adds a pending or firing alert.
+func (t *TenantAlerts) AddAlert(alert labels.Labels) {
+	post := func(l labels.Label) { t.postings[l] = append(t.postings[l], len(t.alerts)) }
+	post(labels.Label{})
+	alert.Range(post)
+	t.alerts = append(t.alerts, alert)
+}
+
+// ErrRulesIncomplete is the error of a request that cannot be decided while some ruler does not answer.
 var ErrRulesIncomplete = errors.New("some rulers did not answer, so the tenant's alerts are not all known")
 
 // ExternalAlert is a firing series of ALERTS that no ruler accounts for, usually because a Prometheus has sent it.
@@ -114,27 +125,6 @@ type ExternalAlert struct {
 	Labels labels.Labels // As queries return them.
 	// Copies has the labels on each HA replica. Alertmanager gets these, unless Prometheus drops its replica label.
 	Copies []labels.Labels
-}
-
-func newSilencer(tenantValue string, alerts Alerts) *silencer {
-	t := &silencer{
-		tenantValue: tenantValue, alertNames: map[string]bool{}, postings: map[labels.Label][]int{},
-		incomplete: alerts.Incomplete,
-	}
-	for _, name := range alerts.Names {
-		t.alertNames[name] = true
-	}
-	for _, alert := range alerts.Active {
-		t.addAlert(alert)
-	}
-	return t
-}
-
-func (t *silencer) addAlert(alert labels.Labels) {
-	post := func(l labels.Label) { t.postings[l] = append(t.postings[l], len(t.alerts)) }
-	post(labels.Label{})
-	alert.Range(post)
-	t.alerts = append(t.alerts, alert)
 }
 
 // newSilence returns the silence that the parameters of a request describe, without its matchers. credential is empty
@@ -195,7 +185,7 @@ func subjectOf(params url.Values) []string {
 }
 
 // matchAlert returns the matchers for a request that names an alert.
-func (t *silencer) matchAlert(params url.Values) ([]silenceMatcher, error) {
+func (t *TenantAlerts) matchAlert(params url.Values) ([]silenceMatcher, error) {
 	name := params.Get(model.AlertNameLabel)
 	subject := subjectOf(params)
 	if err := t.checkTarget(name, subject); err != nil {
@@ -208,22 +198,22 @@ func (t *silencer) matchAlert(params url.Values) ([]silenceMatcher, error) {
 	return matchers, nil
 }
 
-// silenceUsage is what the silences of a tenant take in Alertmanager.
-type silenceUsage struct {
-	unexpired int
+// ownSilences is what the silences of a tenant take in Alertmanager.
+type ownSilences struct {
+	unexpired []Silence
 	bytes     int // Includes expired silences.
 }
 
 // checkRoom returns an error unless the tenant may add a silence of the given size in bytes.
-func (u silenceUsage) checkRoom(size, maxSize int) error {
+func (own ownSilences) checkRoom(size, maxSize int) error {
 	switch {
 	case size > maxSize:
 		return host.Invalid("silence has %d bytes once it is encoded, limit is %d: give fewer labels or a shorter comment",
 			size, maxSize)
-	case u.unexpired >= maxSilences:
+	case len(own.unexpired) >= maxSilences:
 		return host.Invalid("the tenant has reached the limit of %d silences: expire some, or silence a whole rack",
 			maxSilences)
-	case u.bytes+size > maxTenantSilenceBytes:
+	case own.bytes+size > maxTenantSilenceBytes:
 		return host.Invalid("the tenant's silences, including expired ones, have reached the limit of %d bytes: "+
 			"wait for Alertmanager's --data.retention to remove expired ones, or create the silence there",
 			maxTenantSilenceBytes)
@@ -249,7 +239,7 @@ func checkSilenceParams(params url.Values) error {
 
 // checkTarget rejects a silence that would match nothing because of a typo, or the whole fleet by mistake. subject has
 // the names of its labels.
-func (t *silencer) checkTarget(name string, subject []string) error {
+func (t *TenantAlerts) checkTarget(name string, subject []string) error {
 	if !t.alertNames[name] {
 		return host.Invalid("alertname: the tenant has no alerting rule %q; if Prometheus evaluates it, "+
 			"silence it in Alertmanager", name)
@@ -278,7 +268,7 @@ func (t *silencer) checkTarget(name string, subject []string) error {
 }
 
 // unlessIncomplete returns a refusal, or a retryable error if the missing rulers might have changed it.
-func (t *silencer) unlessIncomplete(refusal error) error {
+func (t *TenantAlerts) unlessIncomplete(refusal error) error {
 	if t.incomplete {
 		return ErrRulesIncomplete
 	}
@@ -288,13 +278,13 @@ func (t *silencer) unlessIncomplete(refusal error) error {
 // owns reports whether a silence names the tenant, and thus cannot apply to another.
 // Outbox.notification overwrites tenantLabel on every alert, so no rule can forge it. For the default tenant, the empty
 // value matches the alerts that lack the label.
-func (t *silencer) owns(s Silence) bool {
+func (t *TenantAlerts) owns(s Silence) bool {
 	return slices.Contains(s.Matchers, equality(tenantLabel, t.tenantValue))
 }
 
 // target returns the alert name, if any, and the subject of a silence that has the matchers of matchAlert or
 // matchPlace. For any other silence, it returns nil.
-func (t *silencer) target(s Silence) map[string]string {
+func (t *TenantAlerts) target(s Silence) map[string]string {
 	target := map[string]string{}
 	for _, m := range s.Matchers {
 		if m == equality(tenantLabel, t.tenantValue) || m.isAllRules() {
@@ -315,7 +305,7 @@ func (t *silencer) target(s Silence) map[string]string {
 }
 
 // selector returns what a silence requires of the tenant's alerts. ok is false if it cannot apply to any.
-func (t *silencer) selector(s Silence) (selector rules.Selector, ok bool) {
+func (t *TenantAlerts) selector(s Silence) (selector rules.Selector, ok bool) {
 	for _, m := range s.Matchers {
 		matcher, err := labels.NewMatcher(m.matchType(), m.Name, m.Value)
 		if err != nil {
@@ -332,7 +322,7 @@ func (t *silencer) selector(s Silence) (selector rules.Selector, ok bool) {
 
 // matching returns the indexes of the alerts that a selector matches. A storm brings thousands of alerts and hundreds
 // of silences, so it tests only the alerts that have the selector's rarest label.
-func (t *silencer) matching(selector rules.Selector) []int {
+func (t *TenantAlerts) matching(selector rules.Selector) []int {
 	candidates := t.postings[labels.Label{}]
 	for _, m := range selector {
 		having := t.postings[labels.Label{Name: m.Name, Value: m.Value}]
@@ -368,13 +358,13 @@ type silencedAlert struct {
 	SilencedBy string `json:"silencedBy,omitempty"`
 }
 
-// Describe returns what a tenant may know of the result of Silences, and which of its alerts are silenced.
+// Describe returns what a tenant may know of the result of Client.Silences, and which of its alerts are silenced. It
+// adds the external alerts to t.
 //
 // A silence that was made by hand may not name the tenant, such as {node="n1"}. It can be about anybody's node, or
 // about alerts that are not Varve's. So it is listed only while it mutes one of the tenant's alerts, and only if
 // seesShared is set. Otherwise, the tenant learns just that its alert is silenced.
-func (c *Client) Describe(silences []Silence, alerts Alerts, external []ExternalAlert, seesShared bool) SilenceList {
-	t := newSilencer(c.tenantLabelValue(alerts.Tenant), alerts)
+func (t *TenantAlerts) Describe(silences []Silence, external []ExternalAlert, seesShared bool) SilenceList {
 	// Each HA replica's copy of an alert notifies on its own, so the alert is silenced only if all of them are.
 	type shownAlert struct {
 		labels labels.Labels
@@ -391,7 +381,7 @@ func (c *Client) Describe(silences []Silence, alerts Alerts, external []External
 		alert := shownAlert{labels: a.Labels}
 		for _, ls := range a.Copies {
 			alert.copies = append(alert.copies, len(t.alerts))
-			t.addAlert(ls)
+			t.AddAlert(ls)
 		}
 		shown = append(shown, alert)
 	}
@@ -430,7 +420,7 @@ func (c *Client) Describe(silences []Silence, alerts Alerts, external []External
 	return list
 }
 
-func (t *silencer) describe(s Silence, selector rules.Selector) silenceStatus {
+func (t *TenantAlerts) describe(s Silence, selector rules.Selector) silenceStatus {
 	status := silenceStatus{
 		ID: s.ID, EndsAt: s.EndsAt, CreatedBy: s.CreatedBy, Comment: s.Comment, Matchers: []string{}, Target: t.target(s),
 		StartsAt: s.StartsAt, Planned: s.isPlanned(),

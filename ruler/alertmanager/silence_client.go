@@ -1,7 +1,6 @@
 package alertmanager
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"encoding/json"
@@ -25,15 +24,15 @@ const listTimeout = 3 * time.Second
 
 // Silences returns the unexpired silences that can apply to a tenant. Only Describe may show them to it.
 func (c *Client) Silences(ctx context.Context, tenant string) (_ []Silence, warnings []string, _ error) {
-	own, err := c.findSilences(ctx, c.tenantLabelValue(tenant), Silence.isUnexpired)
+	am, own, err := c.findSilences(ctx, c.tenantLabelValue(tenant))
 	if err != nil {
 		return nil, nil, err
 	}
-	shared, err := own.api.sharedSilences(ctx, c.tenantLabelValue(tenant))
+	shared, err := am.sharedSilences(ctx, c.tenantLabelValue(tenant))
 	if err != nil {
 		warnings = append(warnings, fmt.Sprintf("silences that name no single tenant are missing: %v", err))
 	}
-	return append(own.kept, shared...), warnings, nil
+	return append(own.unexpired, shared...), warnings, nil
 }
 
 // GPUFinder returns a series with the cluster and the node for each node that has GPUs in a place.
@@ -41,22 +40,21 @@ type GPUFinder func(ctx context.Context, place rules.Selector) (promql.Matrix, e
 
 // CreateSilence checks and creates the silence that the parameters of a request describe.
 func (c *Client) CreateSilence(
-	ctx context.Context, params url.Values, alerts Alerts, findGPUs GPUFinder,
+	ctx context.Context, params url.Values, alerts *TenantAlerts, findGPUs GPUFinder,
 ) (id string, warnings []string, _ error) {
 	s, err := newSilence(params, auth.FromContext(ctx).Name, c.host.Now())
 	if err != nil {
 		return "", nil, err
 	}
-	silencer := newSilencer(c.tenantLabelValue(alerts.Tenant), alerts)
 	if params.Has(model.AlertNameLabel) {
-		s.Matchers, err = silencer.matchAlert(params)
+		s.Matchers, err = alerts.matchAlert(params)
 	} else {
-		s.Matchers, warnings, err = matchWhole(ctx, silencer, params, findGPUs)
+		s.Matchers, warnings, err = matchWhole(ctx, alerts, params, findGPUs)
 	}
 	if err != nil {
 		return "", nil, err
 	}
-	id, err = c.addSilence(ctx, silencer.tenantValue, s)
+	id, err = c.addSilence(ctx, alerts.tenantValue, s)
 	return id, warnings, err
 }
 
@@ -71,17 +69,17 @@ func (c *Client) addSilence(ctx context.Context, tenantValue string, s Silence) 
 		return "", err
 	}
 	defer release()
-	own, err := c.findSilences(ctx, tenantValue, func(Silence) bool { return false })
+	am, own, err := c.findSilences(ctx, tenantValue)
 	if err != nil {
 		return "", err
 	}
-	if err := own.usage.checkRoom(len(body), s.maxBytes()); err != nil {
+	if err := own.checkRoom(len(body), s.maxBytes()); err != nil {
 		return "", err
 	}
 	// Alertmanagers replicate silences among themselves, so posting to a second one would make a duplicate.
 	var created struct{ SilenceID string }
-	readID := func(response *json.Decoder) error { return response.Decode(&created) }
-	if err := own.api.call(ctx, http.MethodPost, own.api.base.JoinPath("silences"), body, readID); err != nil {
+	readID := func(resp *http.Response) error { return json.NewDecoder(resp.Body).Decode(&created) }
+	if err := am.call(ctx, http.MethodPost, am.base.JoinPath("silences"), body, readID); err != nil {
 		return "", fmt.Errorf("create silence: %w", err)
 	}
 	return created.SilenceID, nil
@@ -89,7 +87,7 @@ func (c *Client) addSilence(ctx context.Context, tenantValue string, s Silence) 
 
 // matchWhole looks up the node or rack that a request names, and returns the matchers for all alerts on it.
 func matchWhole(
-	ctx context.Context, t *silencer, params url.Values, findGPUs GPUFinder,
+	ctx context.Context, t *TenantAlerts, params url.Values, findGPUs GPUFinder,
 ) (_ []silenceMatcher, warnings []string, _ error) {
 	requested, err := placeOf(params)
 	if err != nil {
@@ -104,38 +102,29 @@ func matchWhole(
 }
 
 // ExpireSilence ends a silence that CreateSilence has made for the tenant.
-func (c *Client) ExpireSilence(ctx context.Context, id string, alerts Alerts) error {
-	silencer := newSilencer(c.tenantLabelValue(alerts.Tenant), alerts)
-	isWanted := func(s Silence) bool { return s.ID == id && s.isUnexpired() }
-	own, err := c.findSilences(ctx, silencer.tenantValue, isWanted)
+func (c *Client) ExpireSilence(ctx context.Context, id string, alerts *TenantAlerts) error {
+	am, own, err := c.findSilences(ctx, alerts.tenantValue)
 	if err != nil {
 		return err
 	}
 	// target is nil unless the silence has the form of those that Varve makes for this tenant. The error is the same as
 	// for an unknown ID, so that it does not reveal other tenants' silences.
-	if len(own.kept) == 0 || silencer.target(own.kept[0]) == nil {
+	isWanted := func(s Silence) bool { return s.ID == id && alerts.target(s) != nil }
+	if !slices.ContainsFunc(own.unexpired, isWanted) {
 		err := fmt.Errorf("silence %.64q %w among the current ones that Varve has made for this tenant", id, host.ErrNotFound)
-		return silencer.unlessIncomplete(err)
+		return alerts.unlessIncomplete(err)
 	}
-	if err := own.api.call(ctx, http.MethodDelete, own.api.base.JoinPath("silence", id), nil, nil); err != nil {
+	if err := am.call(ctx, http.MethodDelete, am.base.JoinPath("silence", id), nil, nil); err != nil {
 		return fmt.Errorf("expire silence: %w", err)
 	}
 	return nil
 }
 
-// ownSilences describes the silences that a tenant owns.
-type ownSilences struct {
-	api   *alertmanagerAPI // The Alertmanager that has listed them.
-	usage silenceUsage
-	kept  []Silence
-}
-
-// findSilences lists a tenant's own silences, and keeps those that keep accepts. It uses the first Alertmanager that
-// answers. All processes try them in the same order, so that a change is visible at once, before the Alertmanagers have
-// replicated it.
-func (c *Client) findSilences(ctx context.Context, tenantValue string, keep func(Silence) bool) (ownSilences, error) {
+// findSilences lists a tenant's own silences on the first Alertmanager that answers. All processes try them in the same
+// order, so that a change is visible at once, before the Alertmanagers have replicated it.
+func (c *Client) findSilences(ctx context.Context, tenantValue string) (found server, own ownSilences, _ error) {
 	if !c.IsConfigured() {
-		return ownSilences{}, host.Invalid("silences need --alertmanager.url on the process that serves this request")
+		return found, own, host.Invalid("silences need --alertmanager.url on the process that serves this request")
 	}
 	var errs []error
 	for _, am := range c.alertmanagers {
@@ -143,40 +132,28 @@ func (c *Client) findSilences(ctx context.Context, tenantValue string, keep func
 		errs = append(errs, err)
 		slices.Sort(addresses)
 		for _, address := range addresses {
-			api := &alertmanagerAPI{base: am.apiURL(address), client: am.client}
-			own, err := api.ownSilences(ctx, tenantValue, keep)
-			if err == nil {
-				return own, nil
+			found = am.at(address)
+			if own, err = found.ownSilences(ctx, tenantValue); err == nil {
+				return found, own, nil
 			}
 			errs = append(errs, err)
 		}
 	}
-	return ownSilences{}, fmt.Errorf("no Alertmanager answers: %w", errors.Join(errs...))
-}
-
-// alertmanagerAPI calls one Alertmanager.
-type alertmanagerAPI struct {
-	base   *url.URL
-	client *http.Client
+	return found, own, fmt.Errorf("no Alertmanager answers: %w", errors.Join(errs...))
 }
 
 // ownSilences has Alertmanager select the tenant's silences, so that those of other tenants cost it nothing.
-func (a *alertmanagerAPI) ownSilences(
-	ctx context.Context, tenantValue string, keep func(Silence) bool,
-) (ownSilences, error) {
-	own := ownSilences{api: a}
-	tenant := silencer{tenantValue: tenantValue}
+func (a server) ownSilences(ctx context.Context, tenantValue string) (ownSilences, error) {
+	var own ownSilences
+	tenant := TenantAlerts{tenantValue: tenantValue}
 	query := url.Values{"filter": {fmt.Sprintf("%s=%q", tenantLabel, tenantValue)}}
 	err := a.eachSilence(ctx, query, func(s Silence, size int) {
 		if !tenant.owns(s) { // Isolation must not depend on the filter.
 			return
 		}
-		own.usage.bytes += size
+		own.bytes += size
 		if s.isUnexpired() {
-			own.usage.unexpired++
-		}
-		if keep(s) {
-			own.kept = append(own.kept, s)
+			own.unexpired = append(own.unexpired, s)
 		}
 	})
 	return own, err
@@ -184,10 +161,10 @@ func (a *alertmanagerAPI) ownSilences(
 
 // sharedSilences returns the active silences that can apply to a tenant, although it does not own them. No filter
 // selects those, so this reads the silences of all tenants. Callers must therefore be able to do without the result.
-func (a *alertmanagerAPI) sharedSilences(ctx context.Context, tenantValue string) (shared []Silence, _ error) {
+func (a server) sharedSilences(ctx context.Context, tenantValue string) (shared []Silence, _ error) {
 	ctx, cancel := context.WithTimeout(ctx, listTimeout)
 	defer cancel()
-	tenant := silencer{tenantValue: tenantValue}
+	tenant := TenantAlerts{tenantValue: tenantValue}
 	query := url.Values{"expired": {"false"}, "pending": {"false"}} // Older Alertmanagers ignore these.
 	err := a.eachSilence(ctx, query, func(s Silence, _ int) {
 		if !s.isActive() || tenant.owns(s) {
@@ -201,7 +178,7 @@ func (a *alertmanagerAPI) sharedSilences(ctx context.Context, tenantValue string
 }
 
 // eachSilence calls f with each silence of a list and its size in bytes. It holds only one at a time.
-func (a *alertmanagerAPI) eachSilence(ctx context.Context, query url.Values, f func(s Silence, size int)) error {
+func (a server) eachSilence(ctx context.Context, query url.Values, f func(s Silence, size int)) error {
 	// listTimeout applies only until the response begins. A tenant with a long list needs it to expire its silences.
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
@@ -210,8 +187,9 @@ func (a *alertmanagerAPI) eachSilence(ctx context.Context, query url.Values, f f
 
 	list := a.base.JoinPath("silences")
 	list.RawQuery = query.Encode()
-	return a.call(ctx, http.MethodGet, list, nil, func(response *json.Decoder) error {
+	return a.call(ctx, http.MethodGet, list, nil, func(resp *http.Response) error {
 		unanswered.Stop()
+		response := json.NewDecoder(resp.Body)
 		if start, err := response.Token(); start != json.Delim('[') {
 			return cmp.Or(err, errors.New("not a list"))
 		}
@@ -226,34 +204,4 @@ func (a *alertmanagerAPI) eachSilence(ctx context.Context, query url.Values, f f
 		_, err := response.Token() // It fails if the list is cut off.
 		return err
 	})
-}
-
-// call passes the response to read, unless that is nil. Its errors omit the response, which may quote credentials.
-func (a *alertmanagerAPI) call(
-	ctx context.Context, method string, u *url.URL, body []byte, read func(*json.Decoder) error,
-) error {
-	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
-	defer cancel()
-	req, err := http.NewRequestWithContext(ctx, method, u.String(), bytes.NewReader(body))
-	if err != nil {
-		return err
-	}
-	req.Header.Set("Content-Type", "application/json")
-	resp, err := a.client.Do(req)
-	if err != nil {
-		return err
-	}
-	defer resp.Body.Close()
-	switch {
-	case resp.StatusCode/100 != 2:
-		return fmt.Errorf("%s: bad response status %d", req.URL, resp.StatusCode)
-	case resp.Request.Method != method:
-		return fmt.Errorf("%s: a redirect has turned the request into a %s", req.URL, resp.Request.Method)
-	case read == nil:
-		return nil
-	}
-	if err := read(json.NewDecoder(resp.Body)); err != nil {
-		return fmt.Errorf("%s: read response: %w", req.URL, err)
-	}
-	return nil
 }

@@ -70,7 +70,7 @@ func inAnyCluster(place rules.Selector) (_ rules.Selector, cluster string) {
 
 // clustersOf returns the clusters that have a place, given its GPUs. One without GPUs is known only by its alerts, of
 // which some may lack the cluster.
-func (t *silencer) clustersOf(place rules.Selector, gpus promql.Matrix) []string {
+func (t *TenantAlerts) clustersOf(place rules.Selector, gpus promql.Matrix) []string {
 	clusters := map[string]bool{}
 	for _, s := range gpus {
 		clusters[s.Metric.Get("cluster")] = true
@@ -91,7 +91,7 @@ func (t *silencer) clustersOf(place rules.Selector, gpus promql.Matrix) []string
 //
 // The matchers always fix the cluster, if only as absent, because another cluster may get a node of the same name
 // before the silence ends. If none has one now, an alert without a cluster can only be about this place.
-func (t *silencer) matchPlace(
+func (t *TenantAlerts) matchPlace(
 	requested rules.Selector, gpus promql.Matrix,
 ) (_ []silenceMatcher, warnings []string, _ error) {
 	place, cluster := inAnyCluster(requested)
@@ -146,7 +146,7 @@ func nodesIn(cluster string, gpus promql.Matrix) map[string]bool {
 
 // unmuted returns the names of the active alerts that may be about a silenced place or one of its nodes, but lack a
 // label of the silence.
-func (t *silencer) unmuted(matchers []silenceMatcher, place rules.Selector, nodes map[string]bool) []string {
+func (t *TenantAlerts) unmuted(matchers []silenceMatcher, place rules.Selector, nodes map[string]bool) []string {
 	selector, _ := t.selector(Silence{Matchers: matchers})
 	names := map[string]bool{}
 	for _, alert := range t.alerts {

@@ -8,6 +8,8 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
 	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/ruler/host"
 )
 
 func TestWholeSilenceMutesOrWarns(t *testing.T) {
@@ -39,12 +41,12 @@ func TestWholeSilenceMutesOrWarns(t *testing.T) {
 		{name: "node in a namesake rack", params: "cluster=eu&rack=r", gpus: racks, alert: []string{"node", "n2"}},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
-			s := newSilencer("", Alerts{})
-			s.alertNames["Own"] = true
+			s := (&Client{host: &host.Host{}}).NewTenantAlerts("", false)
+			s.AddRule("Own")
 			alert := labels.FromStrings(append(tc.alert, "alertname", "Own")...)
 			want := "alerts without a cluster are not muted"
 			if !tc.firesLater {
-				s.addAlert(alert)
+				s.AddAlert(alert)
 				want = "Own"
 			}
 			params, err := url.ParseQuery(tc.params)

@@ -16,21 +16,12 @@ import (
 	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/ruler"
-	"github.com/varvedb/varve/ruler/alertmanager"
-	"github.com/varvedb/varve/ruler/gpumodel"
 	"github.com/varvedb/varve/ruler/groups"
 	"github.com/varvedb/varve/ruler/host"
-	"github.com/varvedb/varve/ruler/recompute"
 )
 
 type handler struct {
-	host          *host.Host
-	groups        *groups.Store
-	model         *gpumodel.Model
-	recomputer    *recompute.Recomputer
-	alertmanager  *alertmanager.Client
-	clusterStatus func(ctx context.Context, tenant string) ruler.TenantStatus
-	survey        gpumodel.Survey
+	*ruler.Ruler
 
 	// backtests take memory outside the budget of queries. One tenant cannot stop those of the others.
 	backtests *fair.Gate
@@ -42,8 +33,7 @@ type handler struct {
 // tenant into the context. A process must have only one, because it limits concurrent requests.
 func New(r *ruler.Ruler) http.Handler {
 	h := &handler{
-		host: r.Host, groups: r.Groups, model: r.Model, recomputer: r.Recomputer, alertmanager: r.Alertmanager,
-		clusterStatus: r.ClusterStatus, survey: r.Survey,
+		Ruler:     r,
 		backtests: fair.NewGate(2, host.OnePerTenant), lookups: fair.NewGate(math.MaxInt32, host.OnePerTenant),
 	}
 	mux := http.NewServeMux()
@@ -84,7 +74,7 @@ func pathOf(req *http.Request, tenant string) groups.Path {
 }
 
 func (h *handler) getGroup(w http.ResponseWriter, req *http.Request, tenant string) error {
-	body, err := h.groups.Get(req.Context(), pathOf(req, tenant), h.model.BuiltInGroups)
+	body, err := h.Groups.Get(req.Context(), pathOf(req, tenant), h.Model.BuiltInGroups)
 	if err != nil {
 		return err
 	}
@@ -94,13 +84,13 @@ func (h *handler) getGroup(w http.ResponseWriter, req *http.Request, tenant stri
 }
 
 func (h *handler) getGroups(w http.ResponseWriter, req *http.Request, tenant string) error {
-	write, err := h.groups.List(req.Context(), pathOf(req, tenant))
+	write, err := h.Groups.List(req.Context(), pathOf(req, tenant))
 	if err != nil {
 		return err
 	}
 	w.Header().Set("Content-Type", "application/yaml")
 	if err := write(w); err != nil {
-		h.host.Logger.Debug("failed to send rule groups", "tenant", tenant, "err", err)
+		h.Host.Logger.Debug("failed to send rule groups", "tenant", tenant, "err", err)
 		panic(http.ErrAbortHandler) // A truncated listing must not end normally.
 	}
 	return nil
@@ -111,27 +101,27 @@ func (h *handler) setGroup(w http.ResponseWriter, req *http.Request, tenant stri
 	if err != nil {
 		return host.Invalid("read rule group: %w", err)
 	}
-	group, err := h.groups.Put(req.Context(), tenant, req.PathValue("namespace"), body)
+	group, err := h.Groups.Put(req.Context(), tenant, req.PathValue("namespace"), body)
 	if err != nil {
 		return err
 	}
-	return respondAccepted(w, h.model.Clashes(group)...)
+	return respondAccepted(w, h.Model.Clashes(group)...)
 }
 
 func (h *handler) deleteGroups(w http.ResponseWriter, req *http.Request, tenant string) error {
-	if err := h.groups.Delete(req.Context(), pathOf(req, tenant), h.model.BuiltInGroups); err != nil {
+	if err := h.Groups.Delete(req.Context(), pathOf(req, tenant), h.Model.BuiltInGroups); err != nil {
 		return err
 	}
 	return respondAccepted(w)
 }
 
 func (h *handler) serveDoctor(w http.ResponseWriter, req *http.Request, tenant string) error {
-	now := h.host.Now()
+	now := h.Host.Now()
 	at, err := cliutil.ParseTime(req.URL.Query().Get("time"), now, now.Truncate(time.Second).UnixMilli())
 	if err != nil {
 		return host.Invalid("%w", err)
 	}
-	diagnosis, err := h.model.Diagnose(req.Context(), tenant, time.UnixMilli(at), h.survey)
+	diagnosis, err := h.Model.Diagnose(req.Context(), tenant, time.UnixMilli(at), h.Survey)
 	if err != nil {
 		return err
 	}
@@ -160,11 +150,11 @@ func (h *handler) lookUpVerdicts(ctx context.Context, tenant string) ([]verdict.
 		return nil, err
 	}
 	defer release()
-	return h.model.Verdicts(ctx, tenant)
+	return h.Model.Verdicts(ctx, tenant)
 }
 
 func (h *handler) serveGiveVerdict(w http.ResponseWriter, req *http.Request, tenant string) error {
-	v, warnings, err := h.model.GiveVerdict(req.Context(), tenant, req.URL.Query())
+	v, warnings, err := h.Model.GiveVerdict(req.Context(), tenant, req.URL.Query())
 	if err != nil {
 		return err
 	}

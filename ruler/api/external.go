@@ -24,15 +24,15 @@ func (h *handler) serveExternalAlerts(w http.ResponseWriter, req *http.Request, 
 	result := struct {
 		Alerts       []labels.Labels `json:"alerts"`
 		Alertmanager string          `json:"alertmanager,omitempty"`
-	}{Alerts: []labels.Labels{}, Alertmanager: h.alertmanager.Page()}
+	}{Alerts: []labels.Labels{}, Alertmanager: h.Alertmanager.Page()}
 	if len(firing) == 0 { // Every open page polls this, so spare the rulers.
 		return respond(w, result, nil)
 	}
-	status := h.clusterStatus(req.Context(), tenant)
+	status := h.ClusterStatus(req.Context(), tenant)
 	if status.Incomplete {
 		return alertmanager.ErrRulesIncomplete
 	}
-	for _, a := range externalAlerts(firing, status, h.host.ReplicaLabels(tenant)) {
+	for _, a := range externalAlerts(firing, status, h.Host.ReplicaLabels(tenant)) {
 		result.Alerts = append(result.Alerts, a.Labels)
 	}
 	return respond(w, result, nil)
@@ -42,7 +42,7 @@ func (h *handler) serveExternalAlerts(w http.ResponseWriter, req *http.Request, 
 func (h *handler) readFiring(ctx context.Context, tenant string) (promql.Matrix, error) {
 	var selectors []string
 	unlabeled := ""
-	for _, name := range h.host.ReplicaLabels(tenant) {
+	for _, name := range h.Host.ReplicaLabels(tenant) {
 		selectors = append(selectors, fmt.Sprintf(`ALERTS{alertstate="firing", %q!=""}`, name))
 		unlabeled += fmt.Sprintf(`, %q=""`, name)
 	}
@@ -57,7 +57,7 @@ func (h *handler) lookUp(ctx context.Context, expr string) (promql.Matrix, error
 		return nil, err
 	}
 	defer release()
-	return h.host.Query(ctx, rules.Query{Expr: expr, Steps: rules.At(h.host.Now().UnixMilli()), Internal: true})
+	return h.Host.Query(ctx, rules.Query{Expr: expr, Steps: rules.At(h.Host.Now().UnixMilli()), Internal: true})
 }
 
 // externalAlerts picks the external ones from the result of readFiring. It goes by all labels, because Prometheus and

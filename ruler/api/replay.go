@@ -87,7 +87,7 @@ func (h *handler) parseReplay(req *http.Request, tenant string, body []byte) (p 
 	if p.end, err = parseTimeParam(params, "end"); err != nil {
 		return p, err
 	}
-	p.end = min(p.end, h.host.Now().UnixMilli())
+	p.end = min(p.end, h.Host.Now().UnixMilli())
 	if p.start > p.end {
 		return p, host.Invalid("start must be before end, and in the past")
 	}
@@ -96,7 +96,7 @@ func (h *handler) parseReplay(req *http.Request, tenant string, body []byte) (p 
 	if body, err = input.Text(body); err != nil {
 		return p, host.Invalid("%s: %w", file, err)
 	}
-	p.groups, p.model, err = h.model.ParseReplay(req.Context(), tenant, file, body, params.Get("gpu") == "true")
+	p.groups, p.model, err = h.Model.ParseReplay(req.Context(), tenant, file, body, params.Get("gpu") == "true")
 	return p, err
 }
 
@@ -122,7 +122,7 @@ func (h *handler) serveBacktest(w http.ResponseWriter, req *http.Request, tenant
 	}
 
 	replay := rules.Replay{
-		Groups: p.groups, MinTime: p.start, MaxTime: p.end, Query: h.host.QueryInTurn, MaxBytes: h.host.MaxResultBytes(),
+		Groups: p.groups, MinTime: p.start, MaxTime: p.end, Query: h.Host.QueryInTurn, MaxBytes: h.Host.MaxResultBytes(),
 	}
 	if p.model != nil && len(alertNames(p.groups)) > 0 {
 		p.model.Recording().AddTo(&replay)
@@ -134,7 +134,7 @@ func (h *handler) serveBacktest(w http.ResponseWriter, req *http.Request, tenant
 	if len(names) == 0 {
 		return host.Invalid("the file has no alerting rules")
 	}
-	if err := checkBacktest(p, h.host.Limits.For(tenant).MaxQueryLength); err != nil {
+	if err := checkBacktest(p, h.Host.Limits.For(tenant).MaxQueryLength); err != nil {
 		return err
 	}
 	send, finish := stream(w)
@@ -200,15 +200,15 @@ func (h *handler) serveBackfill(w http.ResponseWriter, req *http.Request, tenant
 	}
 	var past *recompute.Model
 	if p.model != nil {
-		past = h.model.Past(tenant, p.model)
+		past = h.Model.Past(tenant, p.model)
 	}
-	backfills, err := h.recomputer.NewRequest(tenant, mode, past, p.groups)
+	backfills, err := h.Recomputer.NewRequest(tenant, mode, past, p.groups)
 	if err != nil {
 		return err
 	}
 
 	// Here the end is exclusive, so that a range that ends at midnight does not include the next day.
-	days := h.recomputer.Days(block.TimeRange{From: p.start, To: max(p.end, p.start+1)})
+	days := h.Recomputer.Days(block.TimeRange{From: p.start, To: max(p.end, p.start+1)})
 	send, finish := stream(w)
 	for _, b := range backfills {
 		list, err := b.ListSeries(req.Context(), days)

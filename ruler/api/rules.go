@@ -36,7 +36,7 @@ func (h *handler) serveRules(w http.ResponseWriter, req *http.Request, tenant st
 	if err != nil || (paginated && limit <= 0) {
 		return host.Invalid("group_limit must be a positive integer, got %q", params.Get("group_limit"))
 	}
-	status := h.clusterStatus(req.Context(), tenant)
+	status := h.ClusterStatus(req.Context(), tenant)
 	warnings := status.Warnings()
 	gaps, notes, err := h.gapsAndNotes(req.Context(), tenant)
 	if err != nil {
@@ -85,10 +85,10 @@ func (h *handler) serveRules(w http.ResponseWriter, req *http.Request, tenant st
 
 // gapsAndNotes returns as much as it can read, and the first error.
 func (h *handler) gapsAndNotes(ctx context.Context, tenant string) ([]late.Gap, []recompute.Note, error) {
-	gaps, gapsErr := h.recomputer.Gaps(ctx, tenant, h.model.Rules)
+	gaps, gapsErr := h.Recomputer.Gaps(ctx, tenant, h.Model.Rules)
 	ctx, cancel := context.WithTimeout(ctx, host.StatusTimeout)
 	defer cancel()
-	notes, notesErr := h.recomputer.Notes.Read(ctx, tenant)
+	notes, notesErr := h.Recomputer.Notes.Read(ctx, tenant)
 	return gaps, notes, cmp.Or(gapsErr, notesErr)
 }
 
@@ -162,7 +162,7 @@ func (f ruleFilter) apply(g *live.Status) *live.Status {
 }
 
 func (h *handler) serveAlerts(w http.ResponseWriter, req *http.Request, tenant string) error {
-	status := h.clusterStatus(req.Context(), tenant)
+	status := h.ClusterStatus(req.Context(), tenant)
 	alerts := []*live.AlertStatus{}
 	for _, g := range status.Groups {
 		for _, rule := range g.Rules {
@@ -174,7 +174,7 @@ func (h *handler) serveAlerts(w http.ResponseWriter, req *http.Request, tenant s
 
 func (h *handler) serveAlertmanagers(w http.ResponseWriter, req *http.Request, _ string) error {
 	active := []map[string]string{}
-	for _, u := range h.clusterStatus(req.Context(), h.host.DefaultTenant).Alertmanagers {
+	for _, u := range h.ClusterStatus(req.Context(), h.Host.DefaultTenant).Alertmanagers {
 		active = append(active, map[string]string{"url": u})
 	}
 	return respond(w, map[string]any{"activeAlertmanagers": active, "droppedAlertmanagers": []any{}}, nil)

@@ -17,37 +17,37 @@ import (
 
 func (h *handler) serveSilences(w http.ResponseWriter, req *http.Request, tenant string) error {
 	ctx := req.Context()
-	silences, warnings, err := h.alertmanager.Silences(ctx, tenant)
+	silences, warnings, err := h.Alertmanager.Silences(ctx, tenant)
 	if err != nil {
 		return err
 	}
 	if len(silences) == 0 { // Every open page polls this, so spare the rulers.
-		return respond(w, h.alertmanager.Describe(nil, alertmanager.Alerts{}, nil, false), warnings)
+		return respond(w, new(alertmanager.TenantAlerts).Describe(nil, nil, false), warnings)
 	}
-	status := h.clusterStatus(ctx, tenant)
+	status := h.ClusterStatus(ctx, tenant)
 	if status.Incomplete {
 		warnings = append(warnings, alertmanager.ErrRulesIncomplete.Error())
 	}
 	// Any other tenant could forge an alert to learn whether the site has silenced it.
 	var external []alertmanager.ExternalAlert
-	if tenant == h.host.DefaultTenant {
+	if tenant == h.Host.DefaultTenant {
 		firing, err := h.readFiring(ctx, tenant)
 		if err != nil {
 			warnings = append(warnings, fmt.Sprintf("the silences of Prometheus' alerts are missing: %v", err))
 		}
-		external = externalAlerts(firing, status, h.host.ReplicaLabels(tenant))
+		external = externalAlerts(firing, status, h.Host.ReplicaLabels(tenant))
 	}
 	// The default tenant's alerts lack varve_tenant, and so do the silences that Alertmanager's UI makes for them.
-	seesShared := auth.FromContext(ctx).HasTenant(h.host.DefaultTenant)
-	return respond(w, h.alertmanager.Describe(silences, alertsOf(tenant, status), external, seesShared), warnings)
+	seesShared := auth.FromContext(ctx).HasTenant(h.Host.DefaultTenant)
+	return respond(w, h.alertsOf(tenant, status).Describe(silences, external, seesShared), warnings)
 }
 
 func (h *handler) createSilence(w http.ResponseWriter, req *http.Request, tenant string) error {
 	if err := req.ParseForm(); err != nil {
 		return host.Invalid("parse parameters: %w", err)
 	}
-	alerts := alertsOf(tenant, h.clusterStatus(req.Context(), tenant))
-	id, warnings, err := h.alertmanager.CreateSilence(req.Context(), req.Form, alerts, h.findGPUs)
+	alerts := h.alertsOf(tenant, h.ClusterStatus(req.Context(), tenant))
+	id, warnings, err := h.Alertmanager.CreateSilence(req.Context(), req.Form, alerts, h.findGPUs)
 	if err != nil {
 		return err
 	}
@@ -64,19 +64,19 @@ func (h *handler) expireSilence(w http.ResponseWriter, req *http.Request, tenant
 	if id == "" {
 		return host.Invalid("id is required")
 	}
-	alerts := alertsOf(tenant, h.clusterStatus(req.Context(), tenant))
-	if err := h.alertmanager.ExpireSilence(req.Context(), id, alerts); err != nil {
+	alerts := h.alertsOf(tenant, h.ClusterStatus(req.Context(), tenant))
+	if err := h.Alertmanager.ExpireSilence(req.Context(), id, alerts); err != nil {
 		return err
 	}
 	return respond(w, nil, nil)
 }
 
-func alertsOf(tenant string, status ruler.TenantStatus) alertmanager.Alerts {
-	alerts := alertmanager.Alerts{Tenant: tenant, Incomplete: status.Incomplete}
+func (h *handler) alertsOf(tenant string, status ruler.TenantStatus) *alertmanager.TenantAlerts {
+	alerts := h.Alertmanager.NewTenantAlerts(tenant, status.Incomplete)
 	for _, rule := range status.AlertingRules() {
-		alerts.Names = append(alerts.Names, rule.Name)
+		alerts.AddRule(rule.Name)
 		for _, a := range rule.Alerts {
-			alerts.Active = append(alerts.Active, a.Labels)
+			alerts.AddAlert(a.Labels)
 		}
 	}
 	return alerts
