@@ -18,42 +18,41 @@ import (
 // Status returns the state of a tenant's groups on this ruler, for Options.Peers.
 func (r *Ruler) Status(tenant string) *clusterpb.RuleStatesResponse {
 	s := r.localStatus(tenant)
-	response := &clusterpb.RuleStatesResponse{}
-	for _, g := range append(s.Groups, r.unusedModelFiles(tenant)...) {
-		response.Groups = append(response.Groups, groupToProto(g))
+	response := &clusterpb.RuleStatesResponse{
+		Groups:        convertAll(append(s.Groups, r.unusedModelFiles(tenant)...), groupToProto),
+		Alertmanagers: convertAll(s.Alertmanagers, validUTF8),
 	}
 	for _, w := range s.warnings {
 		response.Warnings = append(response.Warnings, validUTF8(w.text))
-	}
-	for _, u := range s.Alertmanagers {
-		response.Alertmanagers = append(response.Alertmanagers, validUTF8(u))
+		response.WarningKinds = append(response.WarningKinds, w.kind)
 	}
 	return response
 }
 
 func statusFromProto(response *clusterpb.RuleStatesResponse) TenantStatus {
-	s := TenantStatus{Alertmanagers: response.Alertmanagers}
-	for _, g := range response.Groups {
-		s.Groups = append(s.Groups, groupFromProto(g))
+	s := TenantStatus{Groups: convertAll(response.Groups, groupFromProto), Alertmanagers: response.Alertmanagers}
+	kinds := response.WarningKinds
+	if len(kinds) != len(response.Warnings) {
+		kinds = convertAll(response.Warnings, kindFromOldPeer)
 	}
-	for _, text := range response.Warnings {
-		s.warn(kindFromPeer(text), text)
+	for i, text := range response.Warnings {
+		s.warn(kinds[i], text)
 	}
 	return s
 }
 
-// kindFromPeer decodes the kind of another ruler's warning. The cluster protocol carries only the text, so these
-// constants are part of it.
-func kindFromPeer(text string) warningKind {
+// kindFromOldPeer decodes the kind of a warning from a ruler of the release e6a2877d, which sends only the text. Such
+// a member recognizes the warnings of this one in the same way, so these constants must not change.
+func kindFromOldPeer(text string) clusterpb.WarningKind {
 	switch {
 	case text == alertmanager.NoAlertmanager || text == alertmanager.NoDelivery:
-		return unheard
+		return clusterpb.WarningKind_UNHEARD
 	case strings.HasPrefix(text, notLoadedPrefix):
-		return notLoaded
+		return clusterpb.WarningKind_NOT_LOADED
 	case strings.Contains(text, gpumodel.ErrIncomplete.Error()):
-		return incompleteModel
+		return clusterpb.WarningKind_INCOMPLETE_MODEL
 	}
-	return otherWarning
+	return clusterpb.WarningKind_OTHER
 }
 
 func groupToProto(g *live.Status) *clusterpb.RuleGroup {

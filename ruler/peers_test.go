@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/proto/clusterpb"
 	"github.com/varvedb/varve/ruler"
 	"github.com/varvedb/varve/ruler/internal/rulertest"
 )
@@ -37,4 +38,28 @@ func TestWarningsKeepTheirRemediesAcrossProcesses(t *testing.T) {
 		_, remote := querier.Survey(t.Context(), "a")
 		require.Equal(t, local, remote)
 	})
+}
+
+func TestOnlyWarningsWithoutKindsAreRecognizedByTheirText(t *testing.T) {
+	const text = "not loaded: f.yml: bad indentation"
+	for _, c := range []struct {
+		name  string
+		kinds []clusterpb.WarningKind
+		fix   string
+	}{
+		{name: "released peer", fix: "Correct the file"},
+		{name: "current peer", kinds: []clusterpb.WarningKind{clusterpb.WarningKind_OTHER}, fix: "check that the rulers run"},
+	} {
+		rulertest.SimulateCase(t, c.name, func(t *testing.T, w *rulertest.World) {
+			w.Also(func(_ *ruler.Config, o *ruler.Options) {
+				o.Peers = func(context.Context, string) ([]*clusterpb.RuleStatesResponse, error) {
+					return []*clusterpb.RuleStatesResponse{{Warnings: []string{text}, WarningKinds: c.kinds}}, nil
+				}
+			})
+			_, problems := w.Run("querier").Survey(t.Context(), "a")
+			require.Len(t, problems, 1)
+			require.Equal(t, text, problems[0].Summary)
+			require.Contains(t, problems[0].Fix, c.fix)
+		})
+	}
 }

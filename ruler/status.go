@@ -10,6 +10,7 @@ import (
 
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/proto/clusterpb"
 	"github.com/varvedb/varve/ruler/alertmanager"
 	"github.com/varvedb/varve/ruler/gpumodel"
 	"github.com/varvedb/varve/ruler/live"
@@ -42,13 +43,13 @@ func (s TenantStatus) AlertingRules() (alerting []*live.RuleStatus) {
 func (r *Ruler) localStatus(tenant string) (s TenantStatus) {
 	definitions, errs := r.definitionsOf(tenant)
 	for _, err := range errs {
-		s.warn(notLoaded, notLoadedPrefix+err.Error())
+		s.warn(clusterpb.WarningKind_NOT_LOADED, notLoadedPrefix+err.Error())
 	}
 	s.Alertmanagers = r.Alertmanager.URLs()
 	for _, d := range definitions {
 		g := d.Group
 		for _, clash := range r.Model.Clashes(g) {
-			s.warn(otherWarning, clash)
+			s.warn(clusterpb.WarningKind_OTHER, clash)
 		}
 		r.mu.Lock()
 		run := r.runners[d.ID]
@@ -66,11 +67,11 @@ func (r *Ruler) localStatus(tenant string) (s TenantStatus) {
 		}
 		isFiring := func(rule *live.RuleStatus) bool { return rule.State == "firing" }
 		if !r.Alertmanager.IsConfigured() && slices.ContainsFunc(status.Rules, isFiring) {
-			s.warn(unheard, alertmanager.NoAlertmanager)
+			s.warn(clusterpb.WarningKind_UNHEARD, alertmanager.NoAlertmanager)
 		}
 		isAlerting := func(rule *rules.Rule) bool { return rule.Alerting }
 		if r.Alertmanager.Failing() && slices.ContainsFunc(g.Rules, isAlerting) {
-			s.warn(unheard, alertmanager.NoDelivery)
+			s.warn(clusterpb.WarningKind_UNHEARD, alertmanager.NoDelivery)
 		}
 	}
 	return s
@@ -86,13 +87,13 @@ func (r *Ruler) ClusterStatus(ctx context.Context, tenant string) (s TenantStatu
 		}
 		if err != nil {
 			s.Incomplete = true
-			s.warn(otherWarning, fmt.Sprint("failed to get the state of some rulers: ", err))
+			s.warn(clusterpb.WarningKind_OTHER, fmt.Sprint("failed to get the state of some rulers: ", err))
 		}
 	}
 	if len(parts) == 0 && !r.Host.Evaluates {
-		s.warn(otherWarning, "no ruler is running")
+		s.warn(clusterpb.WarningKind_OTHER, "no ruler is running")
 		if err := r.Groups.Sync(ctx, tenant); err != nil {
-			s.warn(otherWarning, err.Error())
+			s.warn(clusterpb.WarningKind_OTHER, err.Error())
 		}
 	}
 	if len(parts) == 0 || r.Host.Evaluates {
@@ -121,7 +122,7 @@ func (r *Ruler) ClusterStatus(ctx context.Context, tenant string) (s TenantStatu
 		return g.Inactive && !mayRunElsewhere
 	})
 	if slices.ContainsFunc(s.Groups, func(g *live.Status) bool { return g.LastEvaluation.IsZero() }) {
-		s.warn(otherWarning, "the state of some groups is unknown, so alerts may be missing")
+		s.warn(clusterpb.WarningKind_OTHER, "the state of some groups is unknown, so alerts may be missing")
 	}
 	slices.SortFunc(s.warnings, func(a, b warning) int { return cmp.Compare(a.text, b.text) })
 	slices.Sort(s.Alertmanagers)
@@ -144,31 +145,21 @@ func (r *Ruler) Survey(ctx context.Context, tenant string) (sources string, prob
 
 // warning is something that the rules and alerts APIs tell a tenant beside their result.
 type warning struct {
-	kind warningKind
+	kind clusterpb.WarningKind
 	text string
 }
 
-// warningKind says what follows from a warning, and what remedies it.
-type warningKind int
-
-const (
-	otherWarning    warningKind = iota
-	notLoaded                   // Some rules or sources may be missing.
-	unheard                     // Alerts reach nobody. The text has the form "problem: remedy".
-	incompleteModel             // Some results of the GPU model are rejected.
-)
-
 const notLoadedPrefix = "not loaded: "
 
-func (s *TenantStatus) warn(kind warningKind, text string) {
+func (s *TenantStatus) warn(kind clusterpb.WarningKind, text string) {
 	s.warnings = append(s.warnings, warning{kind: kind, text: text})
 }
 
 // warnOf adds a warning about one group.
 func (s *TenantStatus) warnOf(g *rules.Group, err error) {
-	kind := otherWarning
+	kind := clusterpb.WarningKind_OTHER
 	if errors.Is(err, gpumodel.ErrIncomplete) {
-		kind = incompleteModel
+		kind = clusterpb.WarningKind_INCOMPLETE_MODEL
 	}
 	s.warn(kind, fmt.Sprintf("%s: %q: %s", g.File, g.Name, err))
 }
@@ -184,12 +175,12 @@ func (s TenantStatus) Warnings() (texts []string) {
 // problem adds a fix to the warning, for the doctor.
 func (w warning) problem() gpu.Problem {
 	switch w.kind {
-	case unheard:
+	case clusterpb.WarningKind_UNHEARD:
 		summary, fix, _ := strings.Cut(w.text, ": ")
 		return gpu.Problem{Summary: strings.ToUpper(summary) + ".", Fix: "To have them delivered, " + fix + "."}
-	case notLoaded:
+	case clusterpb.WarningKind_NOT_LOADED:
 		return gpu.Problem{Summary: w.text, Fix: "Correct the file, and check it with varve rules check."}
-	case incompleteModel:
+	case clusterpb.WarningKind_INCOMPLETE_MODEL:
 		const fix = "Some of the model's results are rejected. If a limit has been reached, raise it, or find what to " +
 			"drop with varve usage."
 		return gpu.Problem{Summary: w.text, Fix: fix}

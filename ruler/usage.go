@@ -14,6 +14,7 @@ import (
 	"github.com/varvedb/varve/pkg/promparser"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/usage"
+	"github.com/varvedb/varve/proto/clusterpb"
 	"github.com/varvedb/varve/ruler/live"
 )
 
@@ -66,7 +67,7 @@ func (r *Ruler) allGroups(ctx context.Context, tenant string) (groups []*live.St
 		status := statusFromProto(response)
 		groups = append(groups, status.Groups...)
 		for _, warning := range status.warnings {
-			if warning.kind == notLoaded {
+			if warning.kind == clusterpb.WarningKind_NOT_LOADED {
 				errs = append(errs, errors.New(warning.text))
 			}
 		}

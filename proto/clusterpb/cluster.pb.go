@@ -21,6 +21,59 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// WarningKind says what follows from a warning of a ruler, and what remedies it.
+type WarningKind int32
+
+const (
+	WarningKind_OTHER            WarningKind = 0
+	WarningKind_NOT_LOADED       WarningKind = 1 // Some rules or sources may be missing.
+	WarningKind_UNHEARD          WarningKind = 2 // Alerts reach nobody. The text has the form "problem: remedy".
+	WarningKind_INCOMPLETE_MODEL WarningKind = 3 // Some results of the GPU model are rejected.
+)
+
+// Enum value maps for WarningKind.
+var (
+	WarningKind_name = map[int32]string{
+		0: "OTHER",
+		1: "NOT_LOADED",
+		2: "UNHEARD",
+		3: "INCOMPLETE_MODEL",
+	}
+	WarningKind_value = map[string]int32{
+		"OTHER":            0,
+		"NOT_LOADED":       1,
+		"UNHEARD":          2,
+		"INCOMPLETE_MODEL": 3,
+	}
+)
+
+func (x WarningKind) Enum() *WarningKind {
+	p := new(WarningKind)
+	*p = x
+	return p
+}
+
+func (x WarningKind) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (WarningKind) Descriptor() protoreflect.EnumDescriptor {
+	return file_cluster_proto_enumTypes[0].Descriptor()
+}
+
+func (WarningKind) Type() protoreflect.EnumType {
+	return &file_cluster_proto_enumTypes[0]
+}
+
+func (x WarningKind) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use WarningKind.Descriptor instead.
+func (WarningKind) EnumDescriptor() ([]byte, []int) {
+	return file_cluster_proto_rawDescGZIP(), []int{0}
+}
+
 type Empty struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -365,7 +418,8 @@ type RuleStatesResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Groups        []*RuleGroup           `protobuf:"bytes,1,rep,name=groups,proto3" json:"groups,omitempty"`
 	Warnings      []string               `protobuf:"bytes,3,rep,name=warnings,proto3" json:"warnings,omitempty"`
-	Alertmanagers []string               `protobuf:"bytes,4,rep,name=alertmanagers,proto3" json:"alertmanagers,omitempty"` // URLs.
+	Alertmanagers []string               `protobuf:"bytes,4,rep,name=alertmanagers,proto3" json:"alertmanagers,omitempty"`                                                             // URLs.
+	WarningKinds  []WarningKind          `protobuf:"varint,5,rep,packed,name=warning_kinds,json=warningKinds,proto3,enum=varve.cluster.v1.WarningKind" json:"warning_kinds,omitempty"` // One for each warning. A member of the release e6a2877d sends none.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -417,6 +471,13 @@ func (x *RuleStatesResponse) GetWarnings() []string {
 func (x *RuleStatesResponse) GetAlertmanagers() []string {
 	if x != nil {
 		return x.Alertmanagers
+	}
+	return nil
+}
+
+func (x *RuleStatesResponse) GetWarningKinds() []WarningKind {
+	if x != nil {
+		return x.WarningKinds
 	}
 	return nil
 }
@@ -1318,11 +1379,12 @@ const file_cluster_proto_rawDesc = "" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\x03R\x04from\x12\x0e\n" +
 	"\x02to\x18\x03 \x01(\x03R\x02to\x12\x16\n" +
-	"\x06series\x18\x04 \x03(\tR\x06series\"\x8b\x01\n" +
+	"\x06series\x18\x04 \x03(\tR\x06series\"\xcf\x01\n" +
 	"\x12RuleStatesResponse\x123\n" +
 	"\x06groups\x18\x01 \x03(\v2\x1b.varve.cluster.v1.RuleGroupR\x06groups\x12\x1a\n" +
 	"\bwarnings\x18\x03 \x03(\tR\bwarnings\x12$\n" +
-	"\ralertmanagers\x18\x04 \x03(\tR\ralertmanagers\"\xfa\x02\n" +
+	"\ralertmanagers\x18\x04 \x03(\tR\ralertmanagers\x12B\n" +
+	"\rwarning_kinds\x18\x05 \x03(\x0e2\x1d.varve.cluster.v1.WarningKindR\fwarningKinds\"\xfa\x02\n" +
 	"\tRuleGroup\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04file\x18\x02 \x01(\tR\x04file\x12,\n" +
@@ -1407,7 +1469,13 @@ const file_cluster_proto_rawDesc = "" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
 	"\atenants\x18\x02 \x01(\tR\atenants\"+\n" +
 	"\x13CancelQueryResponse\x12\x14\n" +
-	"\x05found\x18\x01 \x01(\bR\x05found2\xe0\a\n" +
+	"\x05found\x18\x01 \x01(\bR\x05found*K\n" +
+	"\vWarningKind\x12\t\n" +
+	"\x05OTHER\x10\x00\x12\x0e\n" +
+	"\n" +
+	"NOT_LOADED\x10\x01\x12\v\n" +
+	"\aUNHEARD\x10\x02\x12\x14\n" +
+	"\x10INCOMPLETE_MODEL\x10\x032\xe0\a\n" +
 	"\x06Member\x12J\n" +
 	"\n" +
 	"DefendName\x12#.varve.cluster.v1.DefendNameRequest\x1a\x17.varve.cluster.v1.Empty\x12L\n" +
@@ -1438,75 +1506,78 @@ func file_cluster_proto_rawDescGZIP() []byte {
 	return file_cluster_proto_rawDescData
 }
 
+var file_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
 var file_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
 var file_cluster_proto_goTypes = []any{
-	(*Empty)(nil),                   // 0: varve.cluster.v1.Empty
-	(*DefendNameRequest)(nil),       // 1: varve.cluster.v1.DefendNameRequest
-	(*TenantRequest)(nil),           // 2: varve.cluster.v1.TenantRequest
-	(*LeaseHolder)(nil),             // 3: varve.cluster.v1.LeaseHolder
-	(*GrantLeaseResponse)(nil),      // 4: varve.cluster.v1.GrantLeaseResponse
-	(*LeaseHoldersResponse)(nil),    // 5: varve.cluster.v1.LeaseHoldersResponse
-	(*DeletionRequest)(nil),         // 6: varve.cluster.v1.DeletionRequest
-	(*RuleStatesResponse)(nil),      // 7: varve.cluster.v1.RuleStatesResponse
-	(*RuleGroup)(nil),               // 8: varve.cluster.v1.RuleGroup
-	(*Rule)(nil),                    // 9: varve.cluster.v1.Rule
-	(*Alerting)(nil),                // 10: varve.cluster.v1.Alerting
-	(*Alert)(nil),                   // 11: varve.cluster.v1.Alert
-	(*TenantsResponse)(nil),         // 12: varve.cluster.v1.TenantsResponse
-	(*TooOldResponse)(nil),          // 13: varve.cluster.v1.TooOldResponse
-	(*IngestionStatusResponse)(nil), // 14: varve.cluster.v1.IngestionStatusResponse
-	(*LostMetric)(nil),              // 15: varve.cluster.v1.LostMetric
-	(*RejectedSamples)(nil),         // 16: varve.cluster.v1.RejectedSamples
-	(*ActiveQueriesRequest)(nil),    // 17: varve.cluster.v1.ActiveQueriesRequest
-	(*ActiveQueriesResponse)(nil),   // 18: varve.cluster.v1.ActiveQueriesResponse
-	(*CancelQueryRequest)(nil),      // 19: varve.cluster.v1.CancelQueryRequest
-	(*CancelQueryResponse)(nil),     // 20: varve.cluster.v1.CancelQueryResponse
-	nil,                             // 21: varve.cluster.v1.Rule.LabelsEntry
-	nil,                             // 22: varve.cluster.v1.Alerting.AnnotationsEntry
-	nil,                             // 23: varve.cluster.v1.Alert.LabelsEntry
-	nil,                             // 24: varve.cluster.v1.Alert.AnnotationsEntry
+	(WarningKind)(0),                // 0: varve.cluster.v1.WarningKind
+	(*Empty)(nil),                   // 1: varve.cluster.v1.Empty
+	(*DefendNameRequest)(nil),       // 2: varve.cluster.v1.DefendNameRequest
+	(*TenantRequest)(nil),           // 3: varve.cluster.v1.TenantRequest
+	(*LeaseHolder)(nil),             // 4: varve.cluster.v1.LeaseHolder
+	(*GrantLeaseResponse)(nil),      // 5: varve.cluster.v1.GrantLeaseResponse
+	(*LeaseHoldersResponse)(nil),    // 6: varve.cluster.v1.LeaseHoldersResponse
+	(*DeletionRequest)(nil),         // 7: varve.cluster.v1.DeletionRequest
+	(*RuleStatesResponse)(nil),      // 8: varve.cluster.v1.RuleStatesResponse
+	(*RuleGroup)(nil),               // 9: varve.cluster.v1.RuleGroup
+	(*Rule)(nil),                    // 10: varve.cluster.v1.Rule
+	(*Alerting)(nil),                // 11: varve.cluster.v1.Alerting
+	(*Alert)(nil),                   // 12: varve.cluster.v1.Alert
+	(*TenantsResponse)(nil),         // 13: varve.cluster.v1.TenantsResponse
+	(*TooOldResponse)(nil),          // 14: varve.cluster.v1.TooOldResponse
+	(*IngestionStatusResponse)(nil), // 15: varve.cluster.v1.IngestionStatusResponse
+	(*LostMetric)(nil),              // 16: varve.cluster.v1.LostMetric
+	(*RejectedSamples)(nil),         // 17: varve.cluster.v1.RejectedSamples
+	(*ActiveQueriesRequest)(nil),    // 18: varve.cluster.v1.ActiveQueriesRequest
+	(*ActiveQueriesResponse)(nil),   // 19: varve.cluster.v1.ActiveQueriesResponse
+	(*CancelQueryRequest)(nil),      // 20: varve.cluster.v1.CancelQueryRequest
+	(*CancelQueryResponse)(nil),     // 21: varve.cluster.v1.CancelQueryResponse
+	nil,                             // 22: varve.cluster.v1.Rule.LabelsEntry
+	nil,                             // 23: varve.cluster.v1.Alerting.AnnotationsEntry
+	nil,                             // 24: varve.cluster.v1.Alert.LabelsEntry
+	nil,                             // 25: varve.cluster.v1.Alert.AnnotationsEntry
 }
 var file_cluster_proto_depIdxs = []int32{
-	3,  // 0: varve.cluster.v1.LeaseHoldersResponse.holders:type_name -> varve.cluster.v1.LeaseHolder
-	8,  // 1: varve.cluster.v1.RuleStatesResponse.groups:type_name -> varve.cluster.v1.RuleGroup
-	9,  // 2: varve.cluster.v1.RuleGroup.rules:type_name -> varve.cluster.v1.Rule
-	21, // 3: varve.cluster.v1.Rule.labels:type_name -> varve.cluster.v1.Rule.LabelsEntry
-	10, // 4: varve.cluster.v1.Rule.alerting:type_name -> varve.cluster.v1.Alerting
-	22, // 5: varve.cluster.v1.Alerting.annotations:type_name -> varve.cluster.v1.Alerting.AnnotationsEntry
-	11, // 6: varve.cluster.v1.Alerting.alerts:type_name -> varve.cluster.v1.Alert
-	23, // 7: varve.cluster.v1.Alert.labels:type_name -> varve.cluster.v1.Alert.LabelsEntry
-	24, // 8: varve.cluster.v1.Alert.annotations:type_name -> varve.cluster.v1.Alert.AnnotationsEntry
-	16, // 9: varve.cluster.v1.IngestionStatusResponse.rejected:type_name -> varve.cluster.v1.RejectedSamples
-	15, // 10: varve.cluster.v1.IngestionStatusResponse.lost:type_name -> varve.cluster.v1.LostMetric
-	1,  // 11: varve.cluster.v1.Member.DefendName:input_type -> varve.cluster.v1.DefendNameRequest
-	2,  // 12: varve.cluster.v1.Member.ReloadTombstones:input_type -> varve.cluster.v1.TenantRequest
-	3,  // 13: varve.cluster.v1.Member.GrantLease:input_type -> varve.cluster.v1.LeaseHolder
-	0,  // 14: varve.cluster.v1.Member.LeaseHolders:input_type -> varve.cluster.v1.Empty
-	2,  // 15: varve.cluster.v1.Member.RuleStates:input_type -> varve.cluster.v1.TenantRequest
-	0,  // 16: varve.cluster.v1.Member.Tenants:input_type -> varve.cluster.v1.Empty
-	2,  // 17: varve.cluster.v1.Member.TooOld:input_type -> varve.cluster.v1.TenantRequest
-	2,  // 18: varve.cluster.v1.Member.IngestionStatus:input_type -> varve.cluster.v1.TenantRequest
-	6,  // 19: varve.cluster.v1.Member.CheckDeleted:input_type -> varve.cluster.v1.DeletionRequest
-	2,  // 20: varve.cluster.v1.Member.DropTenant:input_type -> varve.cluster.v1.TenantRequest
-	17, // 21: varve.cluster.v1.Member.ActiveQueries:input_type -> varve.cluster.v1.ActiveQueriesRequest
-	19, // 22: varve.cluster.v1.Member.CancelQuery:input_type -> varve.cluster.v1.CancelQueryRequest
-	0,  // 23: varve.cluster.v1.Member.DefendName:output_type -> varve.cluster.v1.Empty
-	0,  // 24: varve.cluster.v1.Member.ReloadTombstones:output_type -> varve.cluster.v1.Empty
-	4,  // 25: varve.cluster.v1.Member.GrantLease:output_type -> varve.cluster.v1.GrantLeaseResponse
-	5,  // 26: varve.cluster.v1.Member.LeaseHolders:output_type -> varve.cluster.v1.LeaseHoldersResponse
-	7,  // 27: varve.cluster.v1.Member.RuleStates:output_type -> varve.cluster.v1.RuleStatesResponse
-	12, // 28: varve.cluster.v1.Member.Tenants:output_type -> varve.cluster.v1.TenantsResponse
-	13, // 29: varve.cluster.v1.Member.TooOld:output_type -> varve.cluster.v1.TooOldResponse
-	14, // 30: varve.cluster.v1.Member.IngestionStatus:output_type -> varve.cluster.v1.IngestionStatusResponse
-	0,  // 31: varve.cluster.v1.Member.CheckDeleted:output_type -> varve.cluster.v1.Empty
-	0,  // 32: varve.cluster.v1.Member.DropTenant:output_type -> varve.cluster.v1.Empty
-	18, // 33: varve.cluster.v1.Member.ActiveQueries:output_type -> varve.cluster.v1.ActiveQueriesResponse
-	20, // 34: varve.cluster.v1.Member.CancelQuery:output_type -> varve.cluster.v1.CancelQueryResponse
-	23, // [23:35] is the sub-list for method output_type
-	11, // [11:23] is the sub-list for method input_type
-	11, // [11:11] is the sub-list for extension type_name
-	11, // [11:11] is the sub-list for extension extendee
-	0,  // [0:11] is the sub-list for field type_name
+	4,  // 0: varve.cluster.v1.LeaseHoldersResponse.holders:type_name -> varve.cluster.v1.LeaseHolder
+	9,  // 1: varve.cluster.v1.RuleStatesResponse.groups:type_name -> varve.cluster.v1.RuleGroup
+	0,  // 2: varve.cluster.v1.RuleStatesResponse.warning_kinds:type_name -> varve.cluster.v1.WarningKind
+	10, // 3: varve.cluster.v1.RuleGroup.rules:type_name -> varve.cluster.v1.Rule
+	22, // 4: varve.cluster.v1.Rule.labels:type_name -> varve.cluster.v1.Rule.LabelsEntry
+	11, // 5: varve.cluster.v1.Rule.alerting:type_name -> varve.cluster.v1.Alerting
+	23, // 6: varve.cluster.v1.Alerting.annotations:type_name -> varve.cluster.v1.Alerting.AnnotationsEntry
+	12, // 7: varve.cluster.v1.Alerting.alerts:type_name -> varve.cluster.v1.Alert
+	24, // 8: varve.cluster.v1.Alert.labels:type_name -> varve.cluster.v1.Alert.LabelsEntry
+	25, // 9: varve.cluster.v1.Alert.annotations:type_name -> varve.cluster.v1.Alert.AnnotationsEntry
+	17, // 10: varve.cluster.v1.IngestionStatusResponse.rejected:type_name -> varve.cluster.v1.RejectedSamples
+	16, // 11: varve.cluster.v1.IngestionStatusResponse.lost:type_name -> varve.cluster.v1.LostMetric
+	2,  // 12: varve.cluster.v1.Member.DefendName:input_type -> varve.cluster.v1.DefendNameRequest
+	3,  // 13: varve.cluster.v1.Member.ReloadTombstones:input_type -> varve.cluster.v1.TenantRequest
+	4,  // 14: varve.cluster.v1.Member.GrantLease:input_type -> varve.cluster.v1.LeaseHolder
+	1,  // 15: varve.cluster.v1.Member.LeaseHolders:input_type -> varve.cluster.v1.Empty
+	3,  // 16: varve.cluster.v1.Member.RuleStates:input_type -> varve.cluster.v1.TenantRequest
+	1,  // 17: varve.cluster.v1.Member.Tenants:input_type -> varve.cluster.v1.Empty
+	3,  // 18: varve.cluster.v1.Member.TooOld:input_type -> varve.cluster.v1.TenantRequest
+	3,  // 19: varve.cluster.v1.Member.IngestionStatus:input_type -> varve.cluster.v1.TenantRequest
+	7,  // 20: varve.cluster.v1.Member.CheckDeleted:input_type -> varve.cluster.v1.DeletionRequest
+	3,  // 21: varve.cluster.v1.Member.DropTenant:input_type -> varve.cluster.v1.TenantRequest
+	18, // 22: varve.cluster.v1.Member.ActiveQueries:input_type -> varve.cluster.v1.ActiveQueriesRequest
+	20, // 23: varve.cluster.v1.Member.CancelQuery:input_type -> varve.cluster.v1.CancelQueryRequest
+	1,  // 24: varve.cluster.v1.Member.DefendName:output_type -> varve.cluster.v1.Empty
+	1,  // 25: varve.cluster.v1.Member.ReloadTombstones:output_type -> varve.cluster.v1.Empty
+	5,  // 26: varve.cluster.v1.Member.GrantLease:output_type -> varve.cluster.v1.GrantLeaseResponse
+	6,  // 27: varve.cluster.v1.Member.LeaseHolders:output_type -> varve.cluster.v1.LeaseHoldersResponse
+	8,  // 28: varve.cluster.v1.Member.RuleStates:output_type -> varve.cluster.v1.RuleStatesResponse
+	13, // 29: varve.cluster.v1.Member.Tenants:output_type -> varve.cluster.v1.TenantsResponse
+	14, // 30: varve.cluster.v1.Member.TooOld:output_type -> varve.cluster.v1.TooOldResponse
+	15, // 31: varve.cluster.v1.Member.IngestionStatus:output_type -> varve.cluster.v1.IngestionStatusResponse
+	1,  // 32: varve.cluster.v1.Member.CheckDeleted:output_type -> varve.cluster.v1.Empty
+	1,  // 33: varve.cluster.v1.Member.DropTenant:output_type -> varve.cluster.v1.Empty
+	19, // 34: varve.cluster.v1.Member.ActiveQueries:output_type -> varve.cluster.v1.ActiveQueriesResponse
+	21, // 35: varve.cluster.v1.Member.CancelQuery:output_type -> varve.cluster.v1.CancelQueryResponse
+	24, // [24:36] is the sub-list for method output_type
+	12, // [12:24] is the sub-list for method input_type
+	12, // [12:12] is the sub-list for extension type_name
+	12, // [12:12] is the sub-list for extension extendee
+	0,  // [0:12] is the sub-list for field type_name
 }
 
 func init() { file_cluster_proto_init() }
@@ -1522,13 +1593,14 @@ func file_cluster_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_cluster_proto_rawDesc), len(file_cluster_proto_rawDesc)),
-			NumEnums:      0,
+			NumEnums:      1,
 			NumMessages:   25,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
 		GoTypes:           file_cluster_proto_goTypes,
 		DependencyIndexes: file_cluster_proto_depIdxs,
+		EnumInfos:         file_cluster_proto_enumTypes,
 		MessageInfos:      file_cluster_proto_msgTypes,
 	}.Build()
 	File_cluster_proto = out.File
