@@ -1,8 +1,10 @@
 // Package ruler starts the rule groups that this process owns, and merges their status with that of the other rulers.
-// It connects the other parts of the ruler, each of which has one job and imports only parts further down:
+//
+// It connects the other parts of the ruler. Each has one job, and imports only parts further down. Only api imports
+// this package.
 //
 //	api           Serve HTTP.
-//	gpumodel      Run and correct the GPU model. Its built-in alerts are rules, in gpu/rules (alerts.yml, signals.yml).
+//	gpumodel      Run and correct the GPU model.
 //	groups        Load and store rule groups.
 //	live          Evaluate one group on its schedule.
 //	recompute     Compute past steps: fills, corrections and backfills.
@@ -10,6 +12,17 @@
 //	quarantine    Stop the groups that crash rulers.
 //	host          Share the queries, the writes and the bucket of the process.
 //
-// Of these, only api imports this package. The rules themselves are evaluated by pkg/rules. For what happens to a late
-// sample, see package recompute. See also docs/design/ruler.md.
+// The rules themselves are evaluated by pkg/rules, and the GPU model by package gpu. See also docs/design/ruler.md.
+//
+// # Where to look
+//
+// A built-in alert is a rule in gpu/rules/alerts.yml, or in signals.yml for ports, coolant and training. It needs no
+// code here. Give a new one an entry in docs/guides/gpu-alerts.md, a test in gpu/testdata, and its inputs in
+// gpu/coverage.go, from which the doctor tells whether it can fire.
+//
+// A silence is checked in alertmanager/silence.go, which decides what a tenant may create, see and expire, and which of
+// its alerts a silence matches. Evaluation ignores silences: the alerts are sent, and Alertmanager mutes them.
+//
+// A late sample is stored like any other, and its distributor reports it to a queue in the bucket (blocks/late). The
+// ruler that owns the tenant's GPU model works off that queue. Package recompute says what is computed again.
 package ruler

@@ -56,8 +56,8 @@ func (r *Ruler) localStatus(tenant string) (s TenantStatus) {
 		r.mu.Unlock()
 		status, overrun := d.Status(run)
 		s.Groups = append(s.Groups, status)
-		if overrun != "" {
-			s.warnOf(g, errors.New(overrun))
+		if overrun != nil {
+			s.warnOf(g, overrun)
 		}
 		if status.LastEvaluation.IsZero() {
 			continue

@@ -137,3 +137,19 @@ func TestSeveralTenantsAreEachCharged(t *testing.T) {
 	first.Release()
 	require.NotEqual(t, second.Granted(), third.Granted())
 }
+
+func TestAcquireLeavesTheQueueWhenItGivesUp(t *testing.T) {
+	g := NewGate(1, nil)
+	release, err := g.Acquire(t.Context())
+	require.NoError(t, err)
+
+	canceled, cancel := context.WithCancel(t.Context())
+	cancel()
+	_, err = g.Acquire(canceled)
+	require.ErrorIs(t, err, context.Canceled)
+
+	next := g.Request(Client{})
+	require.False(t, next.Granted())
+	release()
+	require.True(t, next.Granted())
+}

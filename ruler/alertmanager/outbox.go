@@ -10,6 +10,7 @@ import (
 
 	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/ruler/host"
 )
 
 const (
@@ -35,9 +36,10 @@ func (c *Client) tenantLabelValue(tenant string) string {
 // Outbox decides when the alerts of a group are sent: at once if they have fired or resolved, and then once per
 // ResendInterval. Only Renew may run concurrently with the other methods.
 type Outbox struct {
-	client *Client
-	tenant string
-	page   PageFunc
+	host                *host.Host
+	send                func([]*notification)
+	tenant, tenantValue string // See tenantLabelValue.
+	page                PageFunc
 
 	resolved []notification // Since the last evaluation. The alerts of removed rules appear nowhere else.
 	lastLink struct {
@@ -57,7 +59,7 @@ type PageFunc func(*rules.Alert) (path string, params url.Values, ok bool)
 
 // NewOutbox returns the Outbox of one of a tenant's groups.
 func (c *Client) NewOutbox(tenant string, page PageFunc) *Outbox {
-	return &Outbox{client: c, tenant: tenant, page: page}
+	return &Outbox{host: c.host, send: c.send, tenant: tenant, tenantValue: c.tenantLabelValue(tenant), page: page}
 }
 
 type outgoing struct {
@@ -98,7 +100,7 @@ func (o *Outbox) postponeRenewal() {
 
 // flush sends the alerts that are due. It does so under the lock, so that a renewal cannot overtake a resolution.
 func (o *Outbox) flush(renewal bool) {
-	now, expiry := time.Now(), o.client.host.Now().Add(AlertValidity)
+	now, expiry := time.Now(), o.host.Now().Add(AlertValidity)
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if renewal && now.Before(o.quietUntil) {
@@ -116,7 +118,7 @@ func (o *Outbox) flush(renewal bool) {
 		}
 		due = append(due, n)
 	}
-	o.client.send(due)
+	o.send(due)
 }
 
 // Resolve is a rules.Env.OnResolve.
@@ -166,7 +168,7 @@ func (o *Outbox) notifications(states []*rules.State) (list []notification) {
 // notification converts an alert. Its EndsAt is zero while it fires.
 func (o *Outbox) notification(rule *rules.Rule, a *rules.Alert) notification {
 	n := notification{
-		Labels:       rules.WithLabel(a.Labels, tenantLabel, o.client.tenantLabelValue(o.tenant)),
+		Labels:       rules.WithLabel(a.Labels, tenantLabel, o.tenantValue),
 		Annotations:  a.Annotations,
 		StartsAt:     time.UnixMilli(a.FiredAt),
 		GeneratorURL: o.link(rule, a),
@@ -175,7 +177,7 @@ func (o *Outbox) notification(rule *rules.Rule, a *rules.Alert) notification {
 	}
 	n.hash = n.Labels.Hash()
 	if a.ResolvedAt != 0 {
-		n.EndsAt = time.UnixMilli(min(a.ResolvedAt, o.client.host.Now().UnixMilli()))
+		n.EndsAt = time.UnixMilli(min(a.ResolvedAt, o.host.Now().UnixMilli()))
 	}
 	return n
 }
@@ -186,12 +188,12 @@ func (o *Outbox) link(rule *rules.Rule, a *rules.Alert) string {
 	if path, params, ok := o.page(a); ok {
 		params.Set("tenant", o.tenant)
 		if query := params.Encode(); len(query) <= maxLinkBytes {
-			return o.client.host.ExternalURL.String() + path + "?" + query
+			return o.host.ExternalURL.String() + path + "?" + query
 		}
 	}
 	if o.lastLink.rule != rule {
 		o.lastLink.rule = rule
-		o.lastLink.url = o.client.host.ExternalURL.String()
+		o.lastLink.url = o.host.ExternalURL.String()
 		if path := strutil.TableLinkForExpression(rule.Text()); len(path) <= maxLinkBytes {
 			o.lastLink.url += path + "&tenant=" + url.QueryEscape(o.tenant)
 		}

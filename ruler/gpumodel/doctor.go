@@ -37,11 +37,9 @@ func (m *Model) Diagnose(ctx context.Context, tenant string, at time.Time, surve
 
 // patient describes a tenant's settings to the doctor.
 func (m *Model) patient(tenant, sources string) gpu.Patient {
-	p := gpu.Patient{Sources: sources, ReplicaLabels: m.host.ReplicaLabels(tenant)}
-	if m.opts.ResourceLabels != nil {
-		p.ResourceLabels = m.opts.ResourceLabels(tenant)
+	return gpu.Patient{
+		Sources: sources, ReplicaLabels: m.host.ReplicaLabels(tenant), ResourceLabels: m.opts.ResourceLabels(tenant),
 	}
-	return p
 }
 
 // sendersTimeout keeps the checks of senders from holding up the Status page, or the next step of the GPU model.
@@ -71,9 +69,6 @@ const lossesTimeout = time.Second
 
 // lostMetrics returns, by reason, the metrics of a tenant's model that distributors have recently failed to store.
 func (m *Model) lostMetrics(ctx context.Context, tenant string) map[series.Reason][]string {
-	if m.opts.Ingestion == nil {
-		return nil
-	}
 	ctx, cancel := context.WithTimeout(ctx, lossesTimeout)
 	defer cancel()
 	statuses, err := m.opts.Ingestion(ctx, tenant)

@@ -2,7 +2,8 @@
 //
 // Package gpu has all of the model's logic and state, and the files in gpu/rules its built-in alerts. This package
 // assembles the model from a tenant's [Files]. It is the model's live.Driver (live.go) and its recompute.Subject
-// (correct.go), applies verdicts (verdict.go), and tells the doctor what the rulers know (doctor.go).
+// (correct.go), applies verdicts (verdict.go), and tells the doctor and the reports what the rulers know (doctor.go,
+// notes.go).
 package gpumodel
 
 import (
@@ -38,9 +39,9 @@ type Options struct {
 	MetricNames func(ctx context.Context, mint, maxt int64) ([]string, error)
 	// OtherTenants returns the other active tenants that the credential of ctx may read, for diagnoses.
 	OtherTenants func(ctx context.Context, tenant string) []string
-	// ResourceLabels, if set, returns the labels that OTLP series can get from their resource, for diagnoses.
+	// ResourceLabels returns the labels that OTLP series can get from their resource, for diagnoses.
 	ResourceLabels func(tenant string) []string
-	// Ingestion, if set, returns the status of each distributor. The result may be valid in spite of an error.
+	// Ingestion returns the status of each distributor. The result may be valid in spite of an error.
 	Ingestion func(ctx context.Context, tenant string) ([]*clusterpb.IngestionStatusResponse, error)
 }
 

@@ -59,10 +59,9 @@ func (m *Model) newDriver(tenant string, spec *gpu.Spec, env *rules.Env, log *sl
 	if m.cfg.InCluster {
 		opts.Concurrency = clusterReads
 	}
-	store := env.Append
 	d := &modelDriver{
 		Model: m, tenant: tenant,
-		store:          func(ctx context.Context, results promql.Matrix) error { return store(ctx, nil, results) },
+		store:          env.Append,
 		recorder:       gpu.NewRecorder(spec, opts),
 		pruner:         pruner{host: m.host, metricNames: m.opts.MetricNames, needs: m.needs},
 		workloadAlerts: m.recorded.NewWorkloadAlerts(),
@@ -90,7 +89,7 @@ func (m *Model) newDriver(tenant string, spec *gpu.Spec, env *rules.Env, log *sl
 type modelDriver struct {
 	*Model
 	tenant         string
-	store          func(context.Context, promql.Matrix) error // Stores results of the current step.
+	store          func(context.Context, *rules.Rule, promql.Matrix) error // Stores results of the current step.
 	recorder       *gpu.Recorder
 	pruner         pruner
 	workloadAlerts *gpu.WorkloadAlerts
@@ -145,7 +144,7 @@ func (m *modelDriver) storeResults(ctx context.Context, results promql.Matrix) e
 // over a brief refusal. If the refusals go on, as when memory is full, they count as rejections: the other GPUs' alerts
 // must not wait for them, and the steps are computed again later.
 func (m *modelDriver) storeOrShed(ctx context.Context, results promql.Matrix) error {
-	err := m.store(ctx, results)
+	err := m.store(ctx, nil, results)
 	shed, ok := errors.AsType[host.ShedError](err)
 	if !ok {
 		return err

@@ -48,8 +48,7 @@ type Config struct {
 
 // Options holds the services of the process.
 type Options struct {
-	Bucket objstore.Bucket
-	// Catalog defaults to one of its own for Bucket.
+	Bucket  objstore.Bucket
 	Catalog *catalog.Catalog
 	// Query evaluates a query for the tenant of its context, at once. Rules use Host.QueryInTurn.
 	Query rules.QueryFunc
@@ -81,9 +80,6 @@ type Host struct {
 
 // New returns a Host.
 func New(cfg Config, opts Options) *Host {
-	if opts.Catalog == nil {
-		opts.Catalog = catalog.New(opts.Bucket)
-	}
 	tenantLimit := func(tenant string) int { return opts.Limits.For(tenant).MaxConcurrentQueries }
 	h := &Host{
 		Config: cfg, Options: opts,

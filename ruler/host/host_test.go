@@ -12,6 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"github.com/thanos-io/objstore"
 
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -21,7 +22,7 @@ import (
 // newHost returns a Host whose queries count themselves, and whose writes have one result refused for a reason.
 func newHost(queries *atomic.Int64, refusal series.Reason) *host.Host {
 	return host.New(host.Config{MaxConcurrent: 1}, host.Options{
-		Bucket: objstore.NewInMemBucket(),
+		Catalog: catalog.New(objstore.NewInMemBucket()),
 		Query: func(context.Context, rules.Query) (promql.Matrix, error) {
 			queries.Add(1)
 			return nil, nil

@@ -1,6 +1,7 @@
 package live
 
 import (
+	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -132,7 +133,7 @@ const minOverrunWarning = time.Minute
 //
 // No rule is "ok" if the last evaluation has overrun, or the current one is doing so. That goes by the time of the
 // call, because an evaluation may not end for a long while. overrun is set if it deserves a warning.
-func (d Definition) Status(r *Runner) (_ *Status, overrun string) {
+func (d Definition) Status(r *Runner) (_ *Status, overrun error) {
 	var g *Status
 	if r != nil {
 		g = r.status.Load()
@@ -143,13 +144,13 @@ func (d Definition) Status(r *Runner) (_ *Status, overrun string) {
 		g.Inactive = d.isModel() // Only a step can find GPUs.
 	}
 	if r == nil {
-		return g, ""
+		return g, nil
 	}
 	return g.withOverrun(r.evaluatingSince.Load())
 }
 
 // withOverrun takes the start of the current evaluation, or nil.
-func (g *Status) withOverrun(since *time.Time) (_ *Status, warning string) {
+func (g *Status) withOverrun(since *time.Time) (_ *Status, warning error) {
 	interval := time.Duration(g.Interval * float64(time.Second))
 	took := time.Duration(g.EvaluationTime * float64(time.Second))
 	what := "the last evaluation took"
@@ -158,13 +159,13 @@ func (g *Status) withOverrun(since *time.Time) (_ *Status, warning string) {
 		what = "the evaluation has been running for"
 	}
 	if took <= interval {
-		return g, ""
+		return g, nil
 	}
 
 	problem := fmt.Sprintf("%s %s, which is longer than the interval of %s, so alerts are late and steps are missed",
 		what, took.Round(time.Millisecond), interval)
 	if took > minOverrunWarning {
-		warning = problem
+		warning = errors.New(problem)
 	}
 	late := *g
 	late.Rules = slices.Clone(g.Rules)

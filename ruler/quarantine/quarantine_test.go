@@ -95,7 +95,7 @@ func TestExhaustingMemoryQuarantinesGroup(t *testing.T) {
 		require.NoError(t, w.SetFile("b/f.yml", "groups: [{name: g, rules: [{alert: Bystander, expr: '1'}]}]"))
 		w.Until(1.3)
 		// The first death makes both groups suspects. Suspects take turns, so the second convicts only the bomb.
-		// Bystander's record is withdrawn once it survives an evaluation, which leaves one record; see watchMemory.
+		// Bystander's record is withdrawn once it survives an evaluation, which leaves one record; see Guard.watch.
 		for range 2 {
 			m := w.Run("r1")
 			for used.Load() == 0 {

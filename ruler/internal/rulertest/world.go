@@ -364,6 +364,8 @@ func (w *World) Run(name string, prepare ...func(*Member)) *Member {
 		Owns: m.owns, Peers: m.peers, Backfill: recompute.Options{Blocks: w.blocks, Reload: w.Reload},
 		Ready: func() error { return errIf(m.NotReady.Load()) },
 	}
+	opts.GPU.ResourceLabels = func(string) []string { return nil }
+	opts.GPU.Ingestion = func(context.Context, string) ([]*clusterpb.IngestionStatusResponse, error) { return nil, nil }
 	opts.GPU.MetricNames = func(ctx context.Context, _, _ int64) (names []string, _ error) {
 		id, _ := tenant.FromContext(ctx)
 		w.mu.Lock()
@@ -394,6 +396,7 @@ func (w *World) Run(name string, prepare ...func(*Member)) *Member {
 	if w.Configure != nil {
 		w.Configure(&cfg, &opts)
 	}
+	opts.Catalog = cmp.Or(opts.Catalog, catalog.New(opts.Bucket))
 	var err error
 	m.Ruler, err = ruler.New(cfg, opts)
 	require.NoError(w.T, err)
