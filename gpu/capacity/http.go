@@ -115,6 +115,7 @@ func (h *Handler) newRequest(ctx context.Context, params url.Values) (Request, e
 	name, _ := tenant.FromContext(ctx) // The caller guarantees one.
 	settings := *h.opts.Settings()
 	settings.Prices = settings.Prices.OfTenant(name)
+	settings.Organization = settings.Organization.OfTenant(name)
 	req, err := ParseRequest(params, settings, h.opts.Now())
 	if err != nil {
 		return req, err

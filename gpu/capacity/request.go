@@ -19,6 +19,7 @@ import (
 	"github.com/prometheus/common/model"
 
 	"github.com/varvedb/varve/gpu/capacity/billing"
+	"github.com/varvedb/varve/gpu/capacity/org"
 	"github.com/varvedb/varve/gpu/capacity/runs"
 	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/pkg/cliutil"
@@ -34,6 +35,8 @@ type Settings struct {
 	Currency    string
 	// Operator is who runs the fleet, and issues its invoices.
 	Operator string
+	// Organization is nil without an organization file.
+	Organization *org.Chart
 }
 
 // Request describes a report.
@@ -75,10 +78,11 @@ func ParseRequest(params url.Values, defaults Settings, now time.Time) (r Reques
 		return r, fmt.Errorf("timezone must be a name such as Europe/Berlin, got %q", zone)
 	}
 	book := billing.Book{
-		Scope:      tally.Scope{Now: now.In(location), Cluster: params.Get("cluster"), Team: params.Get("team")},
-		Prices:     defaults.Prices,
-		Currency:   cmp.Or(params.Get("currency"), defaults.Currency),
-		IsEstimate: params.Has("price"),
+		Scope:        tally.Scope{Now: now.In(location), Cluster: params.Get("cluster"), Team: params.Get("team")},
+		Prices:       defaults.Prices,
+		Currency:     cmp.Or(params.Get("currency"), defaults.Currency),
+		IsEstimate:   params.Has("price"),
+		Organization: defaults.Organization,
 	}
 	r = Request{Book: book, Table: params.Get("table"), energyPrice: defaults.EnergyPrice, operator: defaults.Operator}
 	if err := r.parseRange(params); err != nil {

@@ -12,6 +12,7 @@ import (
 
 	"github.com/thanos-io/objstore"
 
+	"github.com/varvedb/varve/gpu/capacity/org"
 	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/pkg/rules"
 )
@@ -24,6 +25,8 @@ type Book struct {
 	Prices     Prices
 	Currency   string
 	IsEstimate bool // The request has its own prices, so statements do not apply.
+	// Organization is the tenant's part of the organization file, or nil.
+	Organization *org.Chart
 
 	statements []*statement // Oldest first; see journal.load.
 

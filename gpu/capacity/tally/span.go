@@ -14,10 +14,17 @@ type Span struct {
 }
 
 // MonthOf returns the month of t in its location.
-func MonthOf(t time.Time) Span {
-	start := PeriodStart(t, "month")
-	// Aim for the second day, because daylight saving time may skip the midnight of the first.
-	return Span{start, PeriodStart(start.AddDate(0, 1, 1), "month")}
+func MonthOf(t time.Time) Span { return PeriodOf(t, "month") }
+
+// longestDays has the number of days that each period has at most.
+var longestDays = map[string]int{"day": 1, "week": 7, "month": 31, "quarter": 92, "year": 366}
+
+// PeriodOf returns the day, week, month, quarter or year of t in its location.
+func PeriodOf(t time.Time, period string) Span {
+	start := PeriodStart(t, period)
+	// Aim for a noon early in the next period, because daylight saving time may move or skip its first midnight.
+	inNext := start.Add(time.Duration(24*longestDays[period]+12) * time.Hour)
+	return Span{start, PeriodStart(inNext, period)}
 }
 
 // Length is negative if s ends before it starts.
@@ -108,12 +115,9 @@ func HourStart(t time.Time) time.Time {
 func HourEnd(t time.Time) time.Time { return HourStart(t.Add(time.Hour - 1)) }
 
 // NextDay returns the first local midnight after t.
-func NextDay(t time.Time) time.Time {
-	// Aim for the next noon, because a day can have 23 or 25 hours.
-	return PeriodStart(PeriodStart(t, "day").Add(36*time.Hour), "day")
-}
+func NextDay(t time.Time) time.Time { return PeriodOf(t, "day").End }
 
-// PeriodStart returns the start of the day, week, month or year of t in its location. Weeks start on Monday.
+// PeriodStart returns the start of the day, week, month, quarter or year of t in its location. Weeks start on Monday.
 func PeriodStart(t time.Time, period string) time.Time {
 	year, month, day := t.Date()
 	switch period {
@@ -121,6 +125,8 @@ func PeriodStart(t time.Time, period string) time.Time {
 		day -= (int(t.Weekday()) + 6) % 7
 	case "month":
 		day = 1
+	case "quarter":
+		month, day = month-(month-1)%3, 1
 	case "year":
 		month, day = time.January, 1
 	}
