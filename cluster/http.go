@@ -11,6 +11,7 @@ import (
 
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/cluster/state"
+	"github.com/varvedb/varve/pkg/httpapi"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
 )
@@ -195,7 +196,7 @@ func (h forgetHandler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		done, err = h.ingester(ctx, name)
 	}
 	if err != nil {
-		http.Error(w, err.Error(), series.KindOf(err).HTTPStatus())
+		http.Error(w, err.Error(), httpapi.StatusOfKind(series.KindOf(err)).Code)
 		return
 	}
 	fmt.Fprintln(w, done)

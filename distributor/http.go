@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/pkg/httpapi"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -241,7 +242,7 @@ func (d *Distributor) errorStatus(h http.Header, r *http.Request, err error) int
 	case errors.Is(err, remotewrite.ErrTooLarge):
 		return http.StatusRequestEntityTooLarge
 	}
-	code := series.KindOf(err).HTTPStatus()
+	code := httpapi.StatusOfKind(series.KindOf(err)).Code
 	switch code {
 	case http.StatusTooManyRequests:
 		setRetryAfter(h, d.cfg.retryAfter)

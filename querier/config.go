@@ -9,6 +9,7 @@ import (
 	"github.com/prometheus/common/model"
 
 	"github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/pkg/httpapi"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/querier/exec"
 )
@@ -95,7 +96,8 @@ func (c *Config) replicaLabelsFor(tenant string) []string {
 // CheckSeries returns an error if a response with n series exceeds MaxSeries.
 func (c *Config) CheckSeries(n int) error {
 	if c.MaxSeries > 0 && n > c.MaxSeries {
-		return &seriesLimitError{limit: c.MaxSeries}
+		return httpapi.Execution.Errorf(
+			"result has more than %d series; narrow the request with match[], start, end or limit", c.MaxSeries)
 	}
 	return nil
 }

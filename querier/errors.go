@@ -4,18 +4,15 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net/http"
 
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
 
 	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/httpapi"
 	"github.com/varvedb/varve/pkg/series"
 )
-
-// statusClientClosed is the status Prometheus uses for a canceled query. Unlike a 5xx, it invites no retry.
-const statusClientClosed = 499
 
 // ErrCanceled is wrapped by the cause with which an operator cancels the context of a query.
 var ErrCanceled = errors.New("an operator canceled the query")
@@ -29,44 +26,25 @@ func Interruption(ctx context.Context) error {
 	return budget.Preempted(ctx)
 }
 
-// ClassifyError maps err to an HTTP status code and a Prometheus errorType. If ctx is done, the cancellation or timeout
-// takes precedence over err, which is probably a consequence of it.
-func ClassifyError(ctx context.Context, err error) (code int, errorType string) {
-	kind := series.KindOf(err)
-	code = kind.HTTPStatus()
-	var limitErr *seriesLimitError
+// ClassifyError is httpapi.StatusOf for a query. If ctx is done, the cancellation or timeout takes precedence over err,
+// which is probably a consequence of it.
+func ClassifyError(ctx context.Context, err error) httpapi.Status {
 	switch {
 	case budget.Preempted(ctx) != nil:
-		return http.StatusServiceUnavailable, "unavailable"
+		return httpapi.Unavailable
 	case errors.Is(ctx.Err(), context.Canceled):
-		return statusClientClosed, "canceled"
+		return httpapi.Canceled
 	case ctx.Err() != nil || errors.Is(err, context.DeadlineExceeded):
-		return http.StatusServiceUnavailable, "timeout"
-	case errors.As(err, &limitErr), kind == series.Limited && errors.Is(err, budget.ErrExceeded):
-		return http.StatusUnprocessableEntity, "execution" // not retryable, like the sample limit
-	case kind == series.Limited:
-		return code, "too_many_requests"
-	case kind == series.Invalid:
-		return code, "bad_data"
-	case kind == series.Unavailable:
-		return code, "unavailable"
-	default:
-		return code, "internal"
+		return httpapi.Timeout
 	}
-}
-
-type seriesLimitError struct{ limit int }
-
-func (e *seriesLimitError) Error() string {
-	return fmt.Sprintf("result has more than %d series; narrow the request with match[], start, end or limit", e.limit)
+	return httpapi.StatusOf(err)
 }
 
 // apiError carries a classified error through Prometheus' engine and API. It implements Is and As to match the error
 // types they recognize.
 type apiError struct {
-	err       error
-	code      int
-	errorType string
+	err    error
+	status httpapi.Status
 }
 
 // asAPIError classifies err, unless it is nil or has been classified already.
@@ -78,11 +56,11 @@ func asAPIError(ctx context.Context, err error) error {
 	if reason := Interruption(ctx); reason != nil {
 		err = reason // Report why the query was canceled, rather than what that interrupted.
 	}
-	code, errorType := ClassifyError(ctx, err)
-	if errorType == "timeout" { // Use the engine's wording, whichever step the deadline interrupts.
+	status := ClassifyError(ctx, err)
+	if status == httpapi.Timeout { // Use the engine's wording, whichever step the deadline interrupts.
 		err = fmt.Errorf("query timed out: %w", err)
 	}
-	return &apiError{err: err, code: code, errorType: errorType}
+	return &apiError{err: err, status: status}
 }
 
 func (e *apiError) Error() string { return e.err.Error() }
@@ -91,7 +69,7 @@ func (e *apiError) Unwrap() error { return e.err }
 
 // Is maps unavailability to tsdb.ErrNotReady, which Prometheus' API reports with the errorType "unavailable".
 func (e *apiError) Is(target error) bool {
-	return target == tsdb.ErrNotReady && e.errorType == "unavailable"
+	return target == tsdb.ErrNotReady && e.status == httpapi.Unavailable
 }
 
 // As maps cancellations and timeouts to the engine's error types, and other errors to promql.ErrStorage. Exceeded
@@ -99,17 +77,17 @@ func (e *apiError) Is(target error) bool {
 func (e *apiError) As(target any) bool {
 	switch target := target.(type) {
 	case *promql.ErrQueryCanceled:
-		if e.errorType == "canceled" {
+		if e.status == httpapi.Canceled {
 			*target = "storage read"
 			return true
 		}
 	case *promql.ErrQueryTimeout:
-		if e.errorType == "timeout" {
+		if e.status == httpapi.Timeout {
 			*target = "storage read"
 			return true
 		}
 	case *promql.ErrStorage:
-		if e.errorType != "execution" && e.errorType != "too_many_requests" {
+		if e.status != httpapi.Execution && e.status != httpapi.TooManyRequests {
 			*target = promql.ErrStorage{Err: e.err}
 			return true
 		}
@@ -142,10 +120,9 @@ func StatusCode(err error) (code int, ok bool) {
 	var seriesErr *series.Error
 	switch {
 	case errors.As(err, &apiErr):
-		return apiErr.code, true
+		return apiErr.status.Code, true
 	case errors.As(err, &seriesErr), errors.Is(err, context.DeadlineExceeded):
-		code, _ = ClassifyError(context.Background(), err)
-		return code, true
+		return ClassifyError(context.Background(), err).Code, true
 	}
 	return 0, false
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/prometheus/prometheus/promql"
 
 	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/httpapi"
 	"github.com/varvedb/varve/pkg/promparser"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
@@ -78,6 +79,9 @@ func classifyRuleError(ctx context.Context, err error) error {
 	}
 	if errors.Is(err, budget.ErrExceeded) {
 		return series.Errorf(series.Limited, "%w", err)
+	}
+	if isEvaluationError := !classified && !errors.As(err, new(promql.ErrStorage)); isEvaluationError {
+		return httpapi.Execution.Errorf("%w", err)
 	}
 	return err
 }

@@ -11,6 +11,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/varvedb/varve/pkg/httpapi"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/simulator/fleet"
 )
@@ -75,7 +76,7 @@ func pageHandler(page *fleet.Page) http.HandlerFunc {
 		err := page.Write(&text, time.Now().UnixMilli())
 		mu.Unlock()
 		if err != nil {
-			http.Error(w, err.Error(), series.KindOf(err).HTTPStatus())
+			http.Error(w, err.Error(), httpapi.StatusOfKind(series.KindOf(err)).Code)
 			return
 		}
 		w.Header().Set("Content-Type", "text/plain; version=0.0.4; charset=utf-8")

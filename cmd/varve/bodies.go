@@ -7,8 +7,8 @@ import (
 	"io"
 	"net/http"
 
-	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/httpapi"
 )
 
 const (
@@ -27,7 +27,7 @@ func bufferBody(pool *budget.Pool, h http.HandlerFunc) http.HandlerFunc {
 		}
 		_, memory, err := pool.Admit(r.Context(), maxBodyMemory)
 		if err != nil {
-			auth.WriteError(w, http.StatusServiceUnavailable, "unavailable", err.Error())
+			httpapi.WriteFailure(w, httpapi.Unavailable, err.Error())
 			return
 		}
 		defer memory.Close()
@@ -35,13 +35,13 @@ func bufferBody(pool *budget.Pool, h http.HandlerFunc) http.HandlerFunc {
 		memory.LimitBody(w, r, maxBodyBytes)
 		body, err := io.ReadAll(r.Body)
 		if errors.Is(err, budget.ErrExceeded) {
-			auth.WriteError(w, http.StatusServiceUnavailable, "unavailable",
+			httpapi.WriteFailure(w, httpapi.Unavailable,
 				"the bodies of other requests have taken all the memory that is set aside for them; retry later")
 			return
 		}
 		if err != nil {
 			message := fmt.Sprintf("read body of at most %d bytes: %v", maxBodyBytes, err)
-			auth.WriteError(w, http.StatusBadRequest, "bad_data", message)
+			httpapi.WriteFailure(w, httpapi.BadData, message)
 			return
 		}
 		r.Body = io.NopCloser(bytes.NewReader(body))

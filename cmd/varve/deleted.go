@@ -8,6 +8,7 @@ import (
 
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/httpapi"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
@@ -42,7 +43,7 @@ func (s *server) rejectDeleted(route route, managesDeletion bool) http.HandlerFu
 			s.readCatalogs(r.Context())
 		}
 		if err := s.checkNotDeleted(r.Context()); err != nil && !exempt {
-			auth.WriteError(w, http.StatusGone, "not_found", err.Error())
+			httpapi.WriteFailure(w, httpapi.Gone, err.Error())
 			return
 		}
 		route.handler.ServeHTTP(w, r)

@@ -8,7 +8,7 @@ import (
 	"github.com/prometheus/prometheus/promql"
 
 	"github.com/varvedb/varve/blocks/catalog"
-	"github.com/varvedb/varve/pkg/auth"
+	"github.com/varvedb/varve/pkg/httpapi"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -36,7 +36,7 @@ func (s *server) requireFresh(routes []route) []route {
 	for i, route := range routes {
 		routes[i].handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			if err := s.awaitFresh(r.Context(), tenant.AllFromContext(r.Context())...); err != nil {
-				auth.WriteError(w, http.StatusServiceUnavailable, "unavailable", err.Error())
+				httpapi.WriteFailure(w, httpapi.Unavailable, err.Error())
 				return
 			}
 			route.handler.ServeHTTP(w, r)

@@ -4,6 +4,7 @@ import (
 	"net/http"
 	"time"
 
+	"github.com/varvedb/varve/pkg/httpapi"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
@@ -15,5 +16,5 @@ func (s *server) serveQueryLimits(w http.ResponseWriter, r *http.Request) {
 			lowest = limit
 		}
 	}
-	respond(w, map[string]any{"maxQueryLength": lowest.Seconds()})
+	httpapi.WriteData(w, map[string]any{"maxQueryLength": lowest.Seconds()})
 }

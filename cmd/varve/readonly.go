@@ -17,6 +17,7 @@ import (
 	"github.com/varvedb/varve/blocks/versions"
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/pkg/auth"
+	"github.com/varvedb/varve/pkg/httpapi"
 	"github.com/varvedb/varve/pkg/installation"
 )
 
@@ -63,7 +64,7 @@ func refuseChanges(policy auth.Policy, h http.HandlerFunc) http.HandlerFunc {
 }
 
 func serveReadOnly(w http.ResponseWriter, _ *http.Request) {
-	auth.WriteError(w, http.StatusForbidden, "forbidden", installation.ErrReadOnly.Error())
+	httpapi.WriteFailure(w, httpapi.Forbidden, installation.ErrReadOnly.Error())
 }
 
 // noIngesters is a source.Recent without samples.

@@ -11,6 +11,7 @@ import (
 	"github.com/varvedb/varve/gpu/capacity"
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/httpapi"
 	rulerapi "github.com/varvedb/varve/ruler/api"
 	"github.com/varvedb/varve/web"
 )
@@ -216,7 +217,7 @@ func newRouter(guard *auth.Guard, routes []route) http.Handler {
 		mux.Handle(r.pattern, h)
 	}
 	mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
-		auth.WriteError(w, http.StatusNotFound, "not_found", fmt.Sprintf("unknown endpoint %.256s", r.URL.Path))
+		httpapi.WriteFailure(w, httpapi.NotFound, fmt.Sprintf("unknown endpoint %.256s", r.URL.Path))
 	})
 	return mux
 }

@@ -3,7 +3,6 @@ package main
 import (
 	"cmp"
 	"context"
-	"encoding/json"
 	"math"
 	"net/http"
 	"slices"
@@ -13,16 +12,11 @@ import (
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/ingester"
 	"github.com/varvedb/varve/pkg/auth"
+	"github.com/varvedb/varve/pkg/httpapi"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/proto/clusterpb"
 	"github.com/varvedb/varve/querier"
 )
-
-func respond(w http.ResponseWriter, data any) {
-	w.Header().Set("Content-Type", "application/json")
-	// This fails only if the client has disconnected.
-	_ = json.NewEncoder(w).Encode(map[string]any{"status": "success", "data": data})
-}
 
 // serveSession tells a client what its credential allows, and what this process serves.
 func (s *server) serveSession(w http.ResponseWriter, r *http.Request) {
@@ -35,7 +29,7 @@ func (s *server) serveSession(w http.ResponseWriter, r *http.Request) {
 	if f := s.flags.Tenant; !f.Required && p.HasTenant(f.Default) {
 		defaultTenant = f.Default
 	}
-	respond(w, map[string]any{
+	httpapi.WriteData(w, map[string]any{
 		"credential": p.Name, "tenants": p.Tenants, "matchers": matchers, "defaultTenant": defaultTenant,
 		"version": buildInfo().Version, "querier": s.queryAPI != nil, "cluster": s.cluster != nil,
 		"currency": s.flags.capacity.Currency, "scopes": p.Scopes, "links": s.links,
@@ -50,7 +44,7 @@ func (s *server) serveTenantStatus(w http.ResponseWriter, r *http.Request) {
 	name, _ := tenant.FromContext(r.Context()) // The route's policy guarantees one.
 	withSizes, err := strconv.ParseBool(cmp.Or(r.FormValue("sizes"), "false"))
 	if err != nil {
-		auth.WriteError(w, http.StatusBadRequest, "bad_data", "sizes must be true or false")
+		httpapi.WriteFailure(w, httpapi.BadData, "sizes must be true or false")
 		return
 	}
 	l := s.limits(name)
@@ -98,7 +92,7 @@ func (s *server) serveTenantStatus(w http.ResponseWriter, r *http.Request) {
 	if auth.FromContext(r.Context()).IsServerAdmin() {
 		status["bucket"] = s.bucket.Name()
 	}
-	respond(w, status)
+	httpapi.WriteData(w, status)
 }
 
 // addBucketStatus adds the tenant's blocks and undoable operations to status. The catalog has all but their sizes,

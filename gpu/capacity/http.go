@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"encoding/json"
 	"math"
 	"net/http"
 	"net/url"
@@ -19,8 +18,8 @@ import (
 	"github.com/varvedb/varve/gpu/capacity/billing"
 	"github.com/varvedb/varve/gpu/capacity/runs"
 	"github.com/varvedb/varve/gpu/capacity/tally"
-	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/pkg/httpapi"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -77,35 +76,40 @@ func (h *Handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 	if !slices.Contains(methods, r.Method) {
 		w.Header().Set("Allow", strings.Join(methods, ", "))
-		auth.WriteError(w, http.StatusMethodNotAllowed, "bad_data", "method not allowed, use "+methods[0])
+		httpapi.WriteFailure(w, httpapi.MethodNotAllowed, "method not allowed, use "+methods[0])
 		return
 	}
 
-	contentType, body, err := h.admit(r, serve)
-	switch kind := series.KindOf(err); {
-	case err == nil:
-		w.Header().Set("Content-Type", contentType)
-		w.Header().Set("X-Content-Type-Options", "nosniff")
-		w.Header().Set("Content-Security-Policy", "default-src 'none'; style-src 'unsafe-inline'")
-		_, _ = w.Write(body) // This fails only if the client has disconnected.
-	case kind == series.Invalid:
-		auth.WriteError(w, http.StatusBadRequest, "bad_data", err.Error())
-	case kind == series.Unavailable:
-		auth.WriteError(w, http.StatusServiceUnavailable, "unavailable", err.Error())
-	default:
-		auth.WriteError(w, http.StatusUnprocessableEntity, "execution", err.Error())
+	result, err := h.admit(r, serve)
+	if err != nil {
+		httpapi.WriteError(w, err)
+		return
 	}
+	w.Header().Set("X-Content-Type-Options", "nosniff")
+	w.Header().Set("Content-Security-Policy", "default-src 'none'; style-src 'unsafe-inline'")
+	if doc, ok := result.(document); ok {
+		w.Header().Set("Content-Type", doc.contentType)
+		_, _ = w.Write(doc.body) // This fails only if the client has disconnected.
+		return
+	}
+	httpapi.WriteData(w, result)
+}
+
+// document is a result in another format than JSON.
+type document struct {
+	contentType string
+	body        []byte
 }
 
 // admit parses the form, and calls serve in the tenant's turn.
-func (h *Handler) admit(r *http.Request, serve func(*http.Request) (string, []byte, error)) (string, []byte, error) {
+func (h *Handler) admit(r *http.Request, serve func(*http.Request) (any, error)) (any, error) {
 	if err := r.ParseForm(); err != nil {
-		return "", nil, series.Errorf(series.Invalid, "parse parameters: %w", err)
+		return nil, series.Errorf(series.Invalid, "parse parameters: %w", err)
 	}
 	slot := h.gate.Request(fair.Reader(r.Context()))
 	defer slot.Release()
 	if err := slot.Wait(r.Context()); err != nil {
-		return "", nil, err
+		return nil, err
 	}
 	return serve(r)
 }
@@ -134,36 +138,32 @@ func (h *Handler) newRequest(ctx context.Context, params url.Values) (Request, e
 }
 
 // changeMonth closes or reopens a month, with the server's own settings.
-func (h *Handler) changeMonth(r *http.Request) (contentType string, body []byte, err error) {
+func (h *Handler) changeMonth(r *http.Request) (any, error) {
 	ctx := r.Context()
 	month := r.Form.Get("month")
 	if start, err := time.Parse(billing.MonthFormat, month); err != nil || start.After(h.opts.Now()) {
-		return "", nil, series.Errorf(series.Invalid, "month must be a past one such as 2026-11, got %.80q", month)
+		return nil, series.Errorf(series.Invalid, "month must be a past one such as 2026-11, got %.80q", month)
 	}
 	// Closing fixes the prices in the statement, so they must be current. Reopening stores no prices, and ignores the
 	// error.
 	if err := h.opts.Reload(); err != nil && r.URL.Path == ClosePath { // The error may quote another tenant's prices.
-		return "", nil, series.Errorf(series.Invalid, "cannot close %s: --capacity.prices-file is invalid; "+
+		return nil, series.Errorf(series.Invalid, "cannot close %s: --capacity.prices-file is invalid; "+
 			"the server's log says why", month)
 	}
 
 	req, err := h.newRequest(ctx, url.Values{"range": {month}})
 	if err != nil {
-		return "", nil, err
+		return nil, err
 	}
 	change := req.Close
 	if r.URL.Path == ReopenPath {
 		change = req.Reopen
 	}
-	receipt, err := change(ctx, h.opts.Bucket, h.opts.Query, r.Form.Get("force") == "true")
-	if err != nil {
-		return "", nil, err
-	}
-	return encodeJSON(receipt)
+	return change(ctx, h.opts.Bucket, h.opts.Query, r.Form.Get("force") == "true")
 }
 
 // render serves the endpoints that change nothing: suspects, runs, prices and reports.
-func (h *Handler) render(r *http.Request) (contentType string, body []byte, err error) {
+func (h *Handler) render(r *http.Request) (any, error) {
 	ctx := r.Context()
 	params := r.Form
 	if r.URL.Path == RunsPath {
@@ -172,47 +172,36 @@ func (h *Handler) render(r *http.Request) (contentType string, body []byte, err 
 	}
 	req, err := h.newRequest(ctx, params)
 	if err != nil {
-		return "", nil, err
+		return nil, err
 	}
 	if r.URL.Path == SuspectsPath {
-		suspects, err := FindSuspects(ctx, h.opts.Query, req.Scope)
-		if err != nil {
-			return "", nil, err
-		}
-		return encodeJSON(suspects)
+		return FindSuspects(ctx, h.opts.Query, req.Scope)
 	}
 
 	if err := req.Load(ctx, h.opts.Bucket); err != nil {
-		return "", nil, err
+		return nil, err
 	}
 
 	if r.URL.Path == RunsPath {
-		page, err := runs.List(ctx, h.opts.Bucket, h.opts.Query, req.Book, req.runs, req.limit)
-		if err != nil {
-			return "", nil, err
-		}
-		return encodeJSON(page)
+		return runs.List(ctx, h.opts.Bucket, h.opts.Query, req.Book, req.runs, req.limit)
 	}
 	if r.URL.Path == PricesPath {
-		periods, err := req.Schedule(ctx, h.opts.Query, params["model"])
-		if err != nil {
-			return "", nil, err
-		}
-		return encodeJSON(periods)
+		return req.Schedule(ctx, h.opts.Query, params["model"])
 	}
 
 	width, err := parseWidth(params.Get("width"))
 	if err != nil {
-		return "", nil, err
+		return nil, err
 	}
 	report, err := h.report(ctx, req)
 	if err != nil {
-		return "", nil, err
+		return nil, err
 	}
+	var contentType string
 	var out bytes.Buffer
 	switch format := params.Get("format"); format {
 	case "", "json":
-		return encodeJSON(report)
+		return report, nil
 	case "text":
 		contentType = "text/plain; charset=utf-8"
 		write := report.WriteText
@@ -225,14 +214,14 @@ func (h *Handler) render(r *http.Request) (contentType string, body []byte, err 
 		err = report.writeHTML(&out)
 	case "csv":
 		if req.Table == "" {
-			return "", nil, series.Errorf(series.Invalid, "format csv needs a table, such as teams or focus")
+			return nil, series.Errorf(series.Invalid, "format csv needs a table, such as teams or focus")
 		}
 		contentType = "text/csv; charset=utf-8"
 		err = report.Tables[0].WriteCSV(&out) // Build has kept only the requested table.
 	default:
 		err = series.Errorf(series.Invalid, "format must be json, text, csv or html, got %q", format)
 	}
-	return contentType, out.Bytes(), err
+	return document{contentType: contentType, body: out.Bytes()}, err
 }
 
 // report builds a report. The table of runs needs none of the usual queries.
@@ -256,9 +245,4 @@ func parseWidth(text string) (int, error) {
 		return 0, series.Errorf(series.Invalid, "width must be an integer of at least %d, got %.80q", MinWidth, text)
 	}
 	return width, nil
-}
-
-func encodeJSON(data any) (contentType string, body []byte, err error) {
-	body, err = json.Marshal(map[string]any{"status": "success", "data": data})
-	return "application/json", append(body, '\n'), err
 }

@@ -8,6 +8,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/series"
 )
 
 // A verdict must change nothing but failures, so it never recomputes steps whose owners could come out differently,
@@ -27,7 +28,7 @@ func (l Log) MarkPending(ctx context.Context, c *catalog.Catalog, tenant string)
 	}
 	version, err := c.Read(ctx, tenant)
 	if err != nil {
-		return fmt.Errorf("find the backfills that have applied verdicts: %w", err)
+		return series.Errorf(series.Unavailable, "find the backfills that have applied verdicts: %w", err)
 	}
 	replaced := modelReplacements(version)
 	for i, v := range l {

@@ -15,6 +15,7 @@ import (
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/format"
 	"github.com/varvedb/varve/pkg/lru"
+	"github.com/varvedb/varve/pkg/series"
 )
 
 const maxVerdictBytes = 1 << 20
@@ -55,7 +56,7 @@ func NewStore(bkt objstore.Bucket) *Store {
 func (s *Store) Read(ctx context.Context, tenant string) (Log, error) {
 	objects, err := s.list(ctx, tenant)
 	if err != nil {
-		return nil, fmt.Errorf("list the verdicts: %w", err)
+		return nil, series.Errorf(series.Unavailable, "list the verdicts: %w", err)
 	}
 	if err := checkConsecutive(tenant, objects); err != nil {
 		return nil, err
@@ -80,7 +81,7 @@ func (s *Store) Read(ctx context.Context, tenant string) (Log, error) {
 func checkConsecutive(tenant string, objects []storedVerdict) error {
 	for i, object := range objects {
 		if object.number > i+1 {
-			return fmt.Errorf(`%s is missing; restore a backup or, to do without that verdict, store `+
+			return series.Errorf(series.Corrupt, `%s is missing; restore a backup or, to do without that verdict, store `+
 				`{"verdict": "withdrawn"} under its name`, verdictObject(tenant, i+1))
 		}
 	}
@@ -113,14 +114,15 @@ func (s *Store) load(ctx context.Context, object storedVerdict) (v Verdict, _ er
 	defer cancel()
 	data, err := bucket.ReadObject(ctx, s.bucket, object.name, maxVerdictBytes)
 	if err != nil {
-		return v, err
+		return v, series.Errorf(series.Unavailable, "%w", err)
 	}
 	err = format.Unmarshal(data, &v)
 	if errors.Is(err, format.ErrNewer) {
-		return v, fmt.Errorf("%s: %w", object.name, err)
+		return v, series.Errorf(series.Unavailable, "%s: %w", object.name, err)
 	}
 	if err != nil {
-		return v, fmt.Errorf("decode %s (if it is corrupt, move it away and restore a backup): %w", object.name, err)
+		return v, series.Errorf(series.Corrupt, "decode %s (if it is corrupt, move it away and restore a backup): %w",
+			object.name, err)
 	}
 	v.Number = object.number // The field is optional.
 	approximateBytes := int64(len(data) + 256)

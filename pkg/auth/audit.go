@@ -2,34 +2,20 @@ package auth
 
 import (
 	"cmp"
-	"encoding/json"
-	"errors"
 	"fmt"
 	"log/slog"
 	"net/http"
 	"strconv"
 	"strings"
 
+	"github.com/varvedb/varve/pkg/httpapi"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// denial is the reason why a request is rejected. The client sees the message.
-type denial struct {
-	code    int
-	message string
-}
-
-func (d *denial) Error() string { return d.message }
-
-func deny(code int, format string, args ...any) error {
-	return &denial{code: code, message: fmt.Sprintf(format, args...)}
-}
-
-// reject logs a denial and responds with it, in the format of the Prometheus API.
+// reject logs a denial and responds with it. The client sees the message of err.
 func (g *Guard) reject(w http.ResponseWriter, r *http.Request, p *Principal, err error) {
-	d := &denial{code: http.StatusInternalServerError}
-	errors.As(err, &d) // Any other error stays a 500 without a message.
-	g.denied.WithLabelValues(strconv.Itoa(d.code)).Inc()
+	status := httpapi.StatusOf(err)
+	g.denied.WithLabelValues(strconv.Itoa(status.Code)).Inc()
 
 	// With separate rate limits, a flood of anonymous requests cannot hide the denials of known credentials.
 	limiter := g.logKnown
@@ -37,31 +23,17 @@ func (g *Guard) reject(w http.ResponseWriter, r *http.Request, p *Principal, err
 		limiter = g.logAnonymous
 	}
 	if limiter.AllowN(g.cfg.Now(), 1) {
-		g.audit("denied request", r, p, "tenant", clip(r.Header.Get(tenant.Header)), "status", d.code, "reason", d.message)
+		g.audit("denied request", r, p, "tenant", clip(r.Header.Get(tenant.Header)),
+			"status", status.Code, "reason", err.Error())
 	}
 
-	errorType := "forbidden"
-	switch d.code {
-	case http.StatusBadRequest:
-		errorType = "bad_data"
-	case http.StatusServiceUnavailable:
-		errorType = "unavailable"
-	case http.StatusUnauthorized:
-		errorType = "unauthorized"
+	if status == httpapi.Unauthorized {
 		w.Header()["Www-Authenticate"] = []string{`Basic realm="Varve"`, `Bearer realm="Varve"`}
 		if r.Header.Get("X-Requested-With") != "" { // A browser would answer Basic with its own dialog, over the web UI's.
 			w.Header().Set("Www-Authenticate", `Bearer realm="Varve"`)
 		}
 	}
-	WriteError(w, d.code, errorType, d.message)
-}
-
-// WriteError responds with an error in the format of the Prometheus API.
-func WriteError(w http.ResponseWriter, code int, errorType, message string) {
-	w.Header().Set("Content-Type", "application/json")
-	w.WriteHeader(code)
-	// This fails only if the client disconnected.
-	_ = json.NewEncoder(w).Encode(map[string]string{"status": "error", "errorType": errorType, "error": message})
+	httpapi.WriteError(w, err)
 }
 
 // serveAudited calls h and logs the request with its outcome. The status is 0 if h panics.

@@ -16,6 +16,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promauto"
 	"golang.org/x/time/rate"
 
+	"github.com/varvedb/varve/pkg/httpapi"
 	"github.com/varvedb/varve/pkg/invariants"
 	"github.com/varvedb/varve/pkg/tenant"
 )
@@ -178,23 +179,23 @@ func (g *Guard) check(policy Policy, r *http.Request) (p *Principal, tenants []s
 			tenants, err = g.resolveTenants(policy, p, r)
 		}
 	case !hasScope && p == g.anonymous:
-		err = deny(http.StatusUnauthorized, "this endpoint requires a credential with the %s scope", policy.Scope)
+		err = httpapi.Unauthorized.Errorf("this endpoint requires a credential with the %s scope", policy.Scope)
 	case !hasScope:
-		err = deny(http.StatusForbidden, "credential %q lacks the %s scope", p.Name, policy.Scope)
+		err = httpapi.Forbidden.Errorf("credential %q lacks the %s scope", p.Name, policy.Scope)
 	case len(p.Matchers) > 0 && !policy.Matchers:
-		err = deny(http.StatusForbidden, "this endpoint cannot enforce the label matchers of credential %q; %s instead",
+		err = httpapi.Forbidden.Errorf("this endpoint cannot enforce the label matchers of credential %q; %s instead",
 			p.Name, cmp.Or(policy.Instead, "use a credential without matchers"))
 	case policy.Tenancy == AllTenants && !p.HasTenant(AnyTenant):
-		err = deny(http.StatusForbidden, "this endpoint concerns all tenants, but credential %q has only some", p.Name)
+		err = httpapi.Forbidden.Errorf("this endpoint concerns all tenants, but credential %q has only some", p.Name)
 	case policy.Operator && !p.HasTenant(AnyTenant):
-		err = deny(http.StatusForbidden, "this endpoint needs a credential for all tenants, but %q has only some", p.Name)
+		err = httpapi.Forbidden.Errorf("this endpoint needs a credential for all tenants, but %q has only some", p.Name)
 	case policy.Tenancy == OneTenant || policy.Tenancy == ManyTenants:
 		tenants, err = g.resolveTenants(policy, p, r)
 	}
 	return p, tenants, err
 }
 
-var errInvalidToken = deny(http.StatusUnauthorized, "invalid credentials")
+var errInvalidToken = httpapi.Unauthorized.Errorf("invalid credentials")
 
 // authenticate identifies the client by its Authorization header, or else by its certificate.
 func (g *Guard) authenticate(r *http.Request) (*Principal, error) {
@@ -216,7 +217,7 @@ func (g *Guard) authenticate(r *http.Request) (*Principal, error) {
 	case found == nil:
 		return g.anonymous, nil
 	case found.expired(now):
-		return nil, deny(http.StatusUnauthorized, "credential %q has expired", found.Name)
+		return nil, httpapi.Unauthorized.Errorf("credential %q has expired", found.Name)
 	}
 	return &found.Principal, nil
 }
@@ -277,18 +278,18 @@ func (all *credentials) findCertificate(cert *x509.Certificate, now time.Time) *
 func (g *Guard) resolveTenants(policy Policy, p *Principal, r *http.Request) ([]string, error) {
 	names, err := tenant.FromHeader(r.Header)
 	if err != nil {
-		return nil, deny(http.StatusBadRequest, "header %s: %v", tenant.Header, err)
+		return nil, httpapi.BadData.Errorf("header %s: %v", tenant.Header, err)
 	}
 	if len(names) == 0 {
 		return g.impliedTenant(p)
 	}
 	for _, name := range names {
 		if !p.HasTenant(name) {
-			return nil, deny(http.StatusForbidden, "credential %q has no access to tenant %q", p.Name, name)
+			return nil, httpapi.Forbidden.Errorf("credential %q has no access to tenant %q", p.Name, name)
 		}
 	}
 	if len(names) > 1 && policy.Tenancy != ManyTenants {
-		return nil, deny(http.StatusBadRequest, "header %s: this endpoint accepts only one tenant", tenant.Header)
+		return nil, httpapi.BadData.Errorf("header %s: this endpoint accepts only one tenant", tenant.Header)
 	}
 	return names, nil
 }
@@ -301,5 +302,5 @@ func (g *Guard) impliedTenant(p *Principal) ([]string, error) {
 	if g.cfg.DefaultTenant != "" && p.HasTenant(g.cfg.DefaultTenant) {
 		return []string{g.cfg.DefaultTenant}, nil
 	}
-	return nil, deny(http.StatusBadRequest, "missing tenant: header %s is required", tenant.Header)
+	return nil, httpapi.BadData.Errorf("missing tenant: header %s is required", tenant.Header)
 }

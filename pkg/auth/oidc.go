@@ -18,6 +18,8 @@ import (
 
 	"github.com/go-jose/go-jose/v4"
 	"github.com/go-jose/go-jose/v4/jwt"
+
+	"github.com/varvedb/varve/pkg/httpapi"
 )
 
 const (
@@ -112,7 +114,7 @@ func (all *credentials) verifyJWT(text string, now time.Time, log *slog.Logger) 
 		return nil, errInvalidToken
 	}
 	if standard.Expiry == nil || standard.Validate(jwt.Expected{Time: now}) != nil {
-		return nil, deny(http.StatusUnauthorized, "the JWT has expired, is not yet valid or has no expiration time")
+		return nil, httpapi.Unauthorized.Errorf("the JWT has expired, is not yet valid or has no expiration time")
 	}
 
 	var found *grant
@@ -123,7 +125,7 @@ func (all *credentials) verifyJWT(text string, now time.Time, log *slog.Logger) 
 		}
 	}
 	if found == nil {
-		return nil, deny(http.StatusUnauthorized, "no credential matches the audience and claims of the JWT")
+		return nil, httpapi.Unauthorized.Errorf("no credential matches the audience and claims of the JWT")
 	}
 
 	// The caller caches this copy of the grant until it expires.
@@ -194,7 +196,7 @@ func (i *issuer) key(id string, now time.Time, log *slog.Logger) (*jose.JSONWebK
 	}
 	// Senders drop samples on a 401, and only keys that were fetched after the request arrived prove the JWT invalid.
 	if set.failed || set.attempted.Before(now) {
-		return nil, deny(http.StatusServiceUnavailable, "unknown key, and cannot fetch the keys of the OIDC issuer now")
+		return nil, httpapi.Unavailable.Errorf("unknown key, and cannot fetch the keys of the OIDC issuer now")
 	}
 	return nil, errInvalidToken
 }

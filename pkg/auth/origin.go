@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/varvedb/varve/pkg/httpapi"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
@@ -28,12 +29,12 @@ func (g *Guard) setCORSHeaders(h http.Header, r *http.Request) {
 // visitor's browser.
 func (g *Guard) checkOrigin(r *http.Request) error {
 	if g.crossOrigin.Check(r) != nil {
-		return deny(http.StatusForbidden, "cross-origin request denied; see --web.cors.origin")
+		return httpapi.Forbidden.Errorf("cross-origin request denied; see --web.cors.origin")
 	}
 	// With DNS rebinding, a site points its own name at 127.0.0.1, so that its requests are not cross-origin.
 	fromNetwork := r.Context().Value(http.LocalAddrContextKey) != nil // Only an http.Server sets this key.
 	if g.cfg.LocalOnly && fromNetwork && isPublicName(r.Host) {
-		return deny(http.StatusForbidden, "without authentication, Varve accepts only local host names; "+
+		return httpapi.Forbidden.Errorf("without authentication, Varve accepts only local host names; " +
 			"behind a proxy, set --auth.credentials-file or --auth.anonymous-scopes")
 	}
 	return nil

@@ -17,13 +17,14 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 
 	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/pkg/httpapi"
 	"github.com/varvedb/varve/pkg/series"
 )
 
 // ErrExceeded is wrapped by the error of a query that exceeds its Budget (kind series.Limited) or finds the Pool
 // exhausted (kind series.Unavailable). It is not a storage failure, so it must not lead to a partial response or to a
 // request to another replica.
-var ErrExceeded = errors.New("query memory limit exceeded")
+var ErrExceeded = httpapi.Execution.Errorf("query memory limit exceeded")
 
 // Budget limits the memory of one query. A nil Budget is unlimited. It is safe for concurrent use.
 type Budget struct {

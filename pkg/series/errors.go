@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net/http"
 	"time"
 )
 
@@ -35,21 +34,6 @@ func (k Kind) String() string {
 	}[k]
 }
 
-// HTTPStatus returns the HTTP status code for the kind. Prometheus retries a 429 response only if retry_on_http_429 is
-// set, so overload must be reported as Unavailable rather than Limited.
-func (k Kind) HTTPStatus() int {
-	switch k {
-	case Invalid:
-		return http.StatusBadRequest
-	case Limited:
-		return http.StatusTooManyRequests
-	case Unavailable:
-		return http.StatusServiceUnavailable
-	default:
-		return http.StatusInternalServerError
-	}
-}
-
 // Error is an error annotated with a Kind.
 type Error struct {
 	Kind Kind
@@ -61,6 +45,12 @@ func (e *Error) Error() string { return e.err.Error() }
 
 // Unwrap returns the wrapped error.
 func (e *Error) Unwrap() error { return e.err }
+
+// ErrCorrupt matches, with errors.Is, an error of kind Corrupt, even if it has since been wrapped with another kind.
+var ErrCorrupt = errors.New("stored data is corrupt")
+
+// Is implements ErrCorrupt.
+func (e *Error) Is(target error) bool { return target == ErrCorrupt && e.Kind == Corrupt }
 
 // Errorf is like fmt.Errorf but returns an error of kind k.
 func Errorf(k Kind, format string, args ...any) error {

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net/http"
 	"strings"
 	"testing"
 	"unicode/utf8"
@@ -112,14 +111,11 @@ func FuzzLabelBytes(f *testing.F) {
 }
 
 func TestErrorKinds(t *testing.T) {
-	for kind, status := range map[Kind]int{
-		Internal: http.StatusInternalServerError, Invalid: http.StatusBadRequest, Limited: http.StatusTooManyRequests,
-		Unavailable: http.StatusServiceUnavailable, Corrupt: http.StatusInternalServerError,
-	} {
+	for _, kind := range []Kind{Internal, Invalid, Limited, Unavailable, Corrupt} {
 		err := fmt.Errorf("outer: %w", Errorf(kind, "inner: %w", errors.ErrUnsupported))
 		require.Equal(t, kind, KindOf(err))
 		require.ErrorIs(t, err, errors.ErrUnsupported)
-		require.Equal(t, status, kind.HTTPStatus())
+		require.Equal(t, kind == Corrupt, errors.Is(Errorf(Unavailable, "later: %w", err), ErrCorrupt))
 	}
 	require.Equal(t, Internal, KindOf(errors.New("unclassified")))
 	require.Equal(t, Unavailable, KindOf(fmt.Errorf("query: %w", context.Canceled)))

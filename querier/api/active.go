@@ -3,7 +3,6 @@ package api
 import (
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"math/rand/v2"
 	"net/http"
@@ -12,6 +11,7 @@ import (
 
 	"github.com/prometheus/prometheus/util/annotations"
 
+	"github.com/varvedb/varve/pkg/httpapi"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/proto/clusterpb"
@@ -110,7 +110,7 @@ func (a *API) localRequests(tenants string) (requests []*request) {
 }
 
 // errNoSuchQuery is also the answer for another tenant's query, so that it reveals nothing about that.
-var errNoSuchQuery = errors.New("no such query: it has ended, or belongs to another tenant")
+var errNoSuchQuery = httpapi.NotFound.Errorf("no such query: it has ended, or belongs to another tenant")
 
 // cancelQuery serves /api/v1/admin/cancel_query. It relies on cmd/varve/routes.go to admit a request without tenants
 // only from an admin of the whole server.

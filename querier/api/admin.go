@@ -15,6 +15,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/pkg/auth"
+	"github.com/varvedb/varve/pkg/httpapi"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -36,7 +37,7 @@ const deletionIDHeader = "X-Varve-Deletion-Id"
 func (a *API) admin(handle tenantFunc) http.Handler {
 	if a.opts.Admin == nil {
 		return a.compress(func(w http.ResponseWriter, _ *http.Request) {
-			a.writeError(w, http.StatusForbidden, "forbidden", "admin API is disabled; enable it with --web.enable-admin-api")
+			httpapi.WriteFailure(w, httpapi.Forbidden, "admin API is disabled; enable it with --web.enable-admin-api")
 		})
 	}
 	return a.forTenant(func(w http.ResponseWriter, r *http.Request, tenant string) (any, annotations.Annotations, error) {

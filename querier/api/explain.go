@@ -3,10 +3,10 @@ package api
 import (
 	"bytes"
 	"context"
-	"encoding/json"
 	"fmt"
 	"net/http"
 
+	"github.com/varvedb/varve/pkg/httpapi"
 	"github.com/varvedb/varve/querier"
 )
 
@@ -35,8 +35,8 @@ func (a *API) serveExplain(router http.Handler) http.HandlerFunc {
 		buffered := &bufferedResponse{header: http.Header{}, code: http.StatusOK}
 		router.ServeHTTP(buffered, query)
 
-		var resp response
-		if err := json.Unmarshal(buffered.Bytes(), &resp); err != nil {
+		resp, err := httpapi.Read[any](buffered)
+		if err != nil {
 			a.respondError(w, r, fmt.Errorf("decode query response: %w", err))
 			return
 		}
@@ -44,7 +44,7 @@ func (a *API) serveExplain(router http.Handler) http.HandlerFunc {
 		if explanation.Plan != nil {
 			resp.Data = explainData{Explanation: explanation, Text: explanation.String()}
 		}
-		a.write(w, buffered.code, resp)
+		httpapi.Write(w, buffered.code, resp)
 	}
 }
 

@@ -21,6 +21,7 @@ import (
 	"github.com/prometheus/prometheus/storage/remote"
 
 	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/httpapi"
 	"github.com/varvedb/varve/pkg/promparser"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
@@ -135,11 +136,11 @@ func (a *API) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}()
 	switch {
 	case e == nil:
-		a.writeError(dw, http.StatusNotFound, "not_found", fmt.Sprintf("unknown endpoint %s", r.URL.Path))
+		httpapi.WriteFailure(dw, httpapi.NotFound, fmt.Sprintf("unknown endpoint %s", r.URL.Path))
 	case !slices.Contains(e.methods, r.Method):
 		dw.Header().Set("Allow", strings.Join(append(slices.Clone(e.methods), http.MethodOptions), ", "))
 		message := fmt.Sprintf("%s supports %s, not %s", r.URL.Path, strings.Join(e.methods, " and "), r.Method)
-		a.writeError(dw, http.StatusMethodNotAllowed, "bad_data", message)
+		httpapi.WriteFailure(dw, httpapi.MethodNotAllowed, message)
 	default:
 		if err := a.serve(dw, r, e); err != nil {
 			a.respondError(dw, r, err)

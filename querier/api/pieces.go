@@ -64,6 +64,5 @@ func pieceStatus(ctx context.Context, err error) int {
 	if _, ok := errors.AsType[*split.QueryError](err); ok {
 		return http.StatusUnprocessableEntity
 	}
-	code, _ := querier.ClassifyError(ctx, err)
-	return code
+	return querier.ClassifyError(ctx, err).Code
 }

@@ -1,8 +1,8 @@
 package api
 
 import (
+	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"net/http"
@@ -15,19 +15,10 @@ import (
 	v1 "github.com/prometheus/prometheus/web/api/v1"
 
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/pkg/httpapi"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/querier"
 )
-
-// response is the Prometheus API's JSON envelope.
-type response struct {
-	Status    string   `json:"status"`
-	Data      any      `json:"data,omitempty"`
-	ErrorType string   `json:"errorType,omitempty"`
-	Error     string   `json:"error,omitempty"`
-	Warnings  []string `json:"warnings,omitempty"`
-	Infos     []string `json:"infos,omitempty"`
-}
 
 // handlerFunc returns the data of a response. If it has neither data nor warnings, the status is 204.
 type handlerFunc func(w http.ResponseWriter, r *http.Request) (any, annotations.Annotations, error)
@@ -44,7 +35,7 @@ func (a *API) wrap(handle handlerFunc) http.Handler {
 		default:
 			texts, _ := warnings.AsStrings("", 0, 0)
 			slices.Sort(texts)
-			a.write(w, http.StatusOK, response{Status: "success", Data: data, Warnings: texts})
+			httpapi.WriteData(w, data, texts...)
 		}
 	})
 }
@@ -66,50 +57,20 @@ func (a *API) forTenant(handle tenantFunc) http.Handler {
 func (a *API) respondError(w http.ResponseWriter, r *http.Request, err error) {
 	if tooLarge, ok := errors.AsType[*http.MaxBytesError](err); ok {
 		message := fmt.Sprintf("request body exceeds the limit of %d bytes", tooLarge.Limit)
-		a.writeError(w, http.StatusRequestEntityTooLarge, "bad_data", message)
+		httpapi.WriteFailure(w, httpapi.TooLarge, message)
 		return
 	}
 	if errors.Is(err, catalog.ErrDeleted) {
-		a.writeError(w, http.StatusGone, "not_found", err.Error())
+		httpapi.WriteFailure(w, httpapi.Gone, err.Error())
 		return
 	}
-	if errors.Is(err, errNoSuchQuery) {
-		a.writeError(w, http.StatusNotFound, "not_found", err.Error())
-		return
-	}
-	err = preferInterruption(r.Context(), err)
-	code, errorType := querier.ClassifyError(r.Context(), err)
-	if errorType == "unavailable" {
+	// After an interruption, err may say no more than "context canceled".
+	err = cmp.Or(querier.Interruption(r.Context()), err)
+	status := querier.ClassifyError(r.Context(), err)
+	if status == httpapi.Unavailable {
 		w.Header().Set("Retry-After", "5")
 	}
-	a.writeError(w, code, errorType, err.Error())
-}
-
-// preferInterruption returns the reason why the server has canceled the query of ctx, or err if it has not. After an
-// interruption, err may say no more than "context canceled".
-func preferInterruption(ctx context.Context, err error) error {
-	if reason := querier.Interruption(ctx); reason != nil {
-		return reason
-	}
-	return err
-}
-
-func (a *API) writeError(w http.ResponseWriter, code int, errorType, message string) {
-	a.write(w, code, response{Status: "error", ErrorType: errorType, Error: message})
-}
-
-func (a *API) write(w http.ResponseWriter, code int, resp response) {
-	body, err := json.Marshal(resp)
-	if err != nil {
-		a.log.Error("failed to encode response", "err", err)
-		http.Error(w, err.Error(), http.StatusInternalServerError)
-		return
-	}
-	w.Header().Set("Content-Type", "application/json")
-	w.WriteHeader(code)
-	if _, err := w.Write(body); err != nil {
-		a.log.Debug("failed to write response", "err", err)
-	}
+	httpapi.WriteFailure(w, status, err.Error())
 }
 
 // deadlineWriter extends the write deadline as long as the client keeps reading, up to a hard limit. Without a
@@ -224,8 +185,7 @@ func (w *deadlineWriter) Unwrap() http.ResponseWriter { return w.ResponseWriter 
 type errorStatus struct{ atomic.Int32 }
 
 func (s *errorStatus) record(ctx context.Context, err error) {
-	code, _ := querier.ClassifyError(ctx, err)
-	s.CompareAndSwap(0, int32(code))
+	s.CompareAndSwap(0, int32(querier.ClassifyError(ctx, err).Code))
 }
 
 // overrideStatus chooses the status code for an API error. It is generic because Prometheus does not export the type

@@ -2,7 +2,6 @@ package alertmanager
 
 import (
 	"cmp"
-	"errors"
 	"maps"
 	"net/url"
 	"slices"
@@ -15,6 +14,7 @@ import (
 
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/ruler/host"
 )
 
@@ -117,7 +117,8 @@ func (t *TenantAlerts) AddAlert(alert labels.Labels) {
 }
 
 // ErrRulesIncomplete is the error of a request that cannot be decided while some ruler does not answer.
-var ErrRulesIncomplete = errors.New("some rulers did not answer, so the tenant's alerts are not all known")
+var ErrRulesIncomplete = series.Errorf(series.Unavailable,
+	"some rulers did not answer, so the tenant's alerts are not all known")
 
 // ExternalAlert is a firing series of ALERTS that no ruler accounts for, usually because a Prometheus has sent it.
 // Any write token can forge one, so it never entitles a tenant to create a silence.

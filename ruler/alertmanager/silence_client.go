@@ -16,6 +16,7 @@ import (
 
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/ruler/host"
 )
 
@@ -80,7 +81,7 @@ func (c *Client) addSilence(ctx context.Context, tenantValue string, s Silence) 
 	var created struct{ SilenceID string }
 	readID := func(resp *http.Response) error { return json.NewDecoder(resp.Body).Decode(&created) }
 	if err := am.call(ctx, http.MethodPost, am.base.JoinPath("silences"), body, readID); err != nil {
-		return "", fmt.Errorf("create silence: %w", err)
+		return "", series.Errorf(series.Unavailable, "create silence: %w", err)
 	}
 	return created.SilenceID, nil
 }
@@ -115,7 +116,7 @@ func (c *Client) ExpireSilence(ctx context.Context, id string, alerts *TenantAle
 		return alerts.unlessIncomplete(err)
 	}
 	if err := am.call(ctx, http.MethodDelete, am.base.JoinPath("silence", id), nil, nil); err != nil {
-		return fmt.Errorf("expire silence: %w", err)
+		return series.Errorf(series.Unavailable, "expire silence: %w", err)
 	}
 	return nil
 }
@@ -139,7 +140,7 @@ func (c *Client) findSilences(ctx context.Context, tenantValue string) (found se
 			errs = append(errs, err)
 		}
 	}
-	return found, own, fmt.Errorf("no Alertmanager answers: %w", errors.Join(errs...))
+	return found, own, series.Errorf(series.Unavailable, "no Alertmanager answers: %w", errors.Join(errs...))
 }
 
 // ownSilences has Alertmanager select the tenant's silences, so that those of other tenants cost it nothing.

@@ -4,6 +4,7 @@ package api
 
 import (
 	"context"
+	"encoding/json"
 	"io"
 	"math"
 	"net/http"
@@ -14,6 +15,7 @@ import (
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/fair"
+	"github.com/varvedb/varve/pkg/httpapi"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/ruler"
 	"github.com/varvedb/varve/ruler/groups"
@@ -62,11 +64,26 @@ func New(r *ruler.Ruler) http.Handler {
 		mux.HandleFunc(pattern, func(w http.ResponseWriter, req *http.Request) {
 			name, _ := tenant.FromContext(req.Context()) // The list of Alertmanagers has none.
 			if err := serve(w, req, name); err != nil {
-				writeError(w, err)
+				httpapi.WriteError(w, err)
 			}
 		})
 	}
 	return mux
+}
+
+// respond sends the result of a request. It returns nil, for the handler to return.
+func respond(w http.ResponseWriter, data any, warnings []string) error {
+	httpapi.WriteData(w, data, warnings...)
+	return nil
+}
+
+// null is the data of a change. Unlike nil, it is not omitted from the response.
+var null = json.RawMessage("null")
+
+// respondAccepted is like respond for a change that takes effect later.
+func respondAccepted(w http.ResponseWriter, warnings ...string) error {
+	httpapi.Write(w, http.StatusAccepted, httpapi.Response[any]{Status: httpapi.Success, Data: null, Warnings: warnings})
+	return nil
 }
 
 func pathOf(req *http.Request, tenant string) groups.Path {

@@ -268,23 +268,23 @@ func TestListingDoesNotOmitUnreadableGroups(t *testing.T) {
 			time.Sleep(time.Minute)
 			require.NoError(t, w.Bucket.Upload(t.Context(), object, strings.NewReader(content)))
 		}
-		expectFailure := func() {
+		expectFailure := func(status int) {
 			restarted := w.Run("querier")
 			for _, m := range []*rulertest.Member{running, restarted} {
 				for _, path := range []string{"", "/ns", "/ns/g"} {
-					m.Expect("a", http.MethodGet, path, "", http.StatusServiceUnavailable, object)
+					m.Expect("a", http.MethodGet, path, "", status, object)
 				}
 				m.Expect("a", http.MethodGet, "/ns/h", "", http.StatusOK, "name: h")
 				m.Expect("b", http.MethodGet, "", "", http.StatusOK, "{}")
 			}
-			restarted.Expect("a", http.MethodDelete, "/ns", "", http.StatusServiceUnavailable, object)
+			restarted.Expect("a", http.MethodDelete, "/ns", "", status, object)
 		}
 		w.FailGet.Store(&object)
-		expectFailure()
+		expectFailure(http.StatusServiceUnavailable)
 		w.FailGet.Store(nil)
 		for _, corrupt := range []string{"{corrupt", "{}", ""} {
 			store(corrupt)
-			expectFailure()
+			expectFailure(http.StatusInternalServerError)
 		}
 		store(strings.Replace(content, "record: one", "record: varve:one", 1)) // It can be read, though not run.
 		w.Run("querier").Expect("a", http.MethodGet, "", "", http.StatusOK, "varve:one")

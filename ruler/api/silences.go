@@ -68,7 +68,7 @@ func (h *handler) expireSilence(w http.ResponseWriter, req *http.Request, tenant
 	if err := h.Alertmanager.ExpireSilence(req.Context(), id, alerts); err != nil {
 		return err
 	}
-	return respond(w, nil, nil)
+	return respond(w, null, nil)
 }
 
 func (h *handler) alertsOf(tenant string, status ruler.TenantStatus) *alertmanager.TenantAlerts {

@@ -22,6 +22,7 @@ import (
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/ruler/host"
 	"github.com/varvedb/varve/ruler/recompute"
 )
@@ -96,13 +97,13 @@ func (m *Model) storeAndQueue(ctx context.Context, tenant string, v verdict.Verd
 	defer cancel()
 	entries := late.Entries{Gaps: []late.Gap{gap}}
 	if _, err := late.Add(ctx, m.host.Bucket, tenant, entries); err != nil {
-		return fmt.Errorf("queue the recomputation; nothing has changed, so try again: %w", err)
+		return series.Errorf(series.Unavailable, "queue the recomputation; nothing has changed, so try again: %w", err)
 	}
 	if err := m.verdicts.Append(ctx, tenant, v); err != nil {
-		return fmt.Errorf("store the verdict; try again: %w", err)
+		return series.Errorf(series.Unavailable, "store the verdict; try again: %w", err)
 	}
 	if _, err := late.Add(ctx, m.host.Bucket, tenant, entries); err != nil {
-		return fmt.Errorf("the change is stored, but may not take effect; try again: %w", err)
+		return series.Errorf(series.Unavailable, "the change is stored, but may not take effect; try again: %w", err)
 	}
 	return nil
 }
@@ -225,7 +226,7 @@ func (m *Model) checkRecomputable(
 	for steps.Len() > 0 {
 		p, err := m.recomputer.Preview(ctx, tenant, past, block.Inclusive(steps.Start, steps.End))
 		if err != nil {
-			return nil, nil, err
+			return nil, nil, series.Errorf(series.Unavailable, "%w", err)
 		}
 		switch n := (recompute.Note{MinTime: p.From, MaxTime: p.MaxTime(), Reason: p.Skipped}); {
 		case n.Reason.BackfillHelps():

@@ -163,7 +163,7 @@ func (s *Store) spec(ctx context.Context, e *entry) (_ groupSpec, err error) {
 	}
 	var file fileSpec
 	if err := yaml.Unmarshal([]byte(stored.File), &file); err != nil || len(file.Groups) != 1 {
-		return groupSpec{}, fmt.Errorf("stored rule group %s is corrupt", groupsPrefix+e.key)
+		return groupSpec{}, series.Errorf(series.Corrupt, "stored rule group %s is corrupt", groupsPrefix+e.key)
 	}
 	return file.Groups[0], nil
 }
@@ -210,7 +210,7 @@ func (s *Store) Put(ctx context.Context, tenant, namespace string, body []byte) 
 	}
 	name := groupsPrefix + ID(tenant, stored.Namespace, stored.Name)
 	if err := host.ReplaceObject(ctx, s.opts.Bucket, name, stored); err != nil {
-		return nil, fmt.Errorf("store rule group: %w", err)
+		return nil, series.Errorf(series.Unavailable, "store rule group: %w", err)
 	}
 	_ = s.Sync(ctx, tenant) // If this fails, the group takes effect at the next poll.
 	return group, nil
@@ -310,7 +310,7 @@ func (s *Store) Delete(ctx context.Context, p Path, builtIn BuiltIn) error {
 	}
 	for _, e := range found {
 		if errors.Is(e.readErr, format.ErrNewer) {
-			return e.readErr
+			return series.Errorf(series.Unavailable, "%w", e.readErr)
 		}
 		name := cmp.Or(p.Name, e.stored.Name)
 		if name == "" { // Whether it belongs to the namespace is unknown.
@@ -327,7 +327,7 @@ func (s *Store) Delete(ctx context.Context, p Path, builtIn BuiltIn) error {
 	}
 	for _, e := range found {
 		if err := bucket.Delete(ctx, s.opts.Bucket, groupsPrefix+e.key); err != nil {
-			return err
+			return series.Errorf(series.Unavailable, "%w", err)
 		}
 	}
 	_ = s.Sync(ctx, p.Tenant) // If this fails, the groups stop at the next poll.

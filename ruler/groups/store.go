@@ -304,11 +304,15 @@ func (s *Store) readGroup(ctx context.Context, key string) (stored storedGroup, 
 	if err != nil {
 		return stored, err
 	}
-	if err := format.Unmarshal(data, &stored); err != nil {
+	err = format.Unmarshal(data, &stored)
+	if errors.Is(err, format.ErrNewer) {
 		return stored, err
 	}
+	if err != nil {
+		return stored, series.Errorf(series.Corrupt, "%w", err)
+	}
 	if key != ID(path.Dir(key), stored.Namespace, stored.Name) {
-		return stored, errors.New("object name does not match its group")
+		return stored, series.Errorf(series.Corrupt, "object name does not match its group")
 	}
 	return stored, nil
 }

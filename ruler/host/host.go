@@ -4,7 +4,6 @@ package host
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"log/slog"
 	"math"
@@ -23,6 +22,7 @@ import (
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/format"
+	"github.com/varvedb/varve/pkg/httpapi"
 	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
@@ -203,8 +203,8 @@ func (h *Host) WriteResults(ctx context.Context, m promql.Matrix) error {
 
 // The refusals of a request for which package series has no kind.
 var (
-	ErrNotFound  = errors.New("not found")
-	ErrForbidden = errors.New("forbidden")
+	ErrNotFound  = httpapi.NotFound.Errorf("not found")
+	ErrForbidden = httpapi.Forbidden.Errorf("forbidden")
 )
 
 // Invalid returns the error for a bad request.

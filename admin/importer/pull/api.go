@@ -24,6 +24,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/pkg/httpapi"
 )
 
 // API is a way to read raw samples.
@@ -195,17 +196,15 @@ func (c *Client) query(ctx context.Context, selector block.Selector, tr block.Ti
 	defer body.Close()
 
 	var resp struct {
-		Status, Error string
-		IsPartial     bool // From a VictoriaMetrics cluster.
-		Warnings      []string
-		Data          struct {
+		httpapi.Response[struct {
 			ResultType string
 			Result     []struct {
 				Metric     map[string]string
 				Values     []model.SamplePair
 				Histograms []json.RawMessage
 			}
-		}
+		}]
+		IsPartial bool // From a VictoriaMetrics cluster.
 	}
 	switch err := json.NewDecoder(http.MaxBytesReader(nil, body, maxMessageBytes)).Decode(&resp); {
 	case errors.As(err, new(*http.MaxBytesError)):
@@ -213,7 +212,7 @@ func (c *Client) query(ctx context.Context, selector block.Selector, tr block.Ti
 		return statusError{code: http.StatusRequestEntityTooLarge, message: "the response is too large"}
 	case err != nil:
 		return fmt.Errorf("read response: %w", err)
-	case resp.Status != "success":
+	case resp.Status != httpapi.Success:
 		return fmt.Errorf("the response has the status %.20q: %.300q", resp.Status, resp.Error)
 	case resp.IsPartial:
 		return errors.New("the response is partial")

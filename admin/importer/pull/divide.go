@@ -12,6 +12,7 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/pkg/httpapi"
 )
 
 // part is what one request asks for.
@@ -54,7 +55,7 @@ func (p part) shorten() []part {
 
 // labelValues sends no selector, because servers apply their limit on series to that too.
 func (c *Client) labelValues(ctx context.Context, label string, tr block.TimeRange) ([]string, error) {
-	var resp struct{ Data []string }
+	var resp httpapi.Response[[]string]
 	err := c.retry(ctx, patientAttempts, func(ctx context.Context) error {
 		params := url.Values{"start": {secondBefore(tr.From)}, "end": {secondAfter(tr.To)}}
 		body, err := c.send(ctx, request{endpoint: "label/" + label + "/values", params: params})

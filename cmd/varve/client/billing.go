@@ -1,12 +1,12 @@
 package client
 
 import (
-	"encoding/json"
 	"fmt"
 	"net/url"
 	"strconv"
 
 	"github.com/varvedb/varve/cmd/varve/cli"
+	"github.com/varvedb/varve/pkg/httpapi"
 )
 
 type billingCmd struct {
@@ -41,8 +41,8 @@ func (f *monthFlags) change(e cli.Env, action, outcome string) error {
 		return err
 	}
 	defer body.Close()
-	var response struct{ Data struct{ Notes []string } }
-	if err := json.NewDecoder(body).Decode(&response); err != nil {
+	response, err := httpapi.Read[struct{ Notes []string }](body)
+	if err != nil {
 		return fmt.Errorf("read the response: %w", err)
 	}
 	for _, note := range response.Data.Notes {

@@ -2,7 +2,6 @@ package client
 
 import (
 	"cmp"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -12,6 +11,7 @@ import (
 	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/gpu/capacity"
 	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/httpapi"
 )
 
 type capacityCmd struct {
@@ -149,8 +149,8 @@ func (c *capacityCmd) Run(e cli.Env) error {
 
 // printTableAsCSV prints the only table of a JSON report. CSV has no room for the notes, so they go to standard error.
 func printTableAsCSV(e cli.Env, body io.Reader) error {
-	var response struct{ Data capacity.Report }
-	if err := json.NewDecoder(body).Decode(&response); err != nil {
+	response, err := httpapi.Read[capacity.Report](body)
+	if err != nil {
 		return fmt.Errorf("read the report: %w", err)
 	}
 	for _, note := range response.Data.Caveats() {
@@ -188,8 +188,8 @@ func (c *gpuSuspectsCmd) Run(e cli.Env) error {
 		_, err = io.Copy(e.Stdout, body)
 		return err
 	}
-	var response struct{ Data capacity.Suspects }
-	if err := json.NewDecoder(body).Decode(&response); err != nil {
+	response, err := httpapi.Read[capacity.Suspects](body)
+	if err != nil {
 		return fmt.Errorf("read the suspects: %w", err)
 	}
 	return response.Data.WriteText(e.Stdout)

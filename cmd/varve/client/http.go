@@ -16,6 +16,7 @@ import (
 	"github.com/prometheus/common/model"
 
 	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/httpapi"
 	"github.com/varvedb/varve/pkg/secret"
 )
 
@@ -81,7 +82,7 @@ func (f *serverFlags) call(
 // responseError returns the status and the message of an unsuccessful response.
 func responseError(resp *http.Response) error {
 	text, _ := io.ReadAll(io.LimitReader(resp.Body, 64<<10))
-	failure := struct{ Error string }{Error: strings.TrimSpace(string(text))}
+	failure := httpapi.Response[any]{Error: strings.TrimSpace(string(text))}
 	_ = json.Unmarshal(text, &failure) // If the body is not JSON, all of its text remains the message.
 	return fmt.Errorf("%s: %s", resp.Status, failure.Error)
 }
@@ -99,7 +100,7 @@ func (f *serverFlags) fetch(ctx context.Context, endpoint string, params url.Val
 	if resp.StatusCode != http.StatusOK && resp.StatusCode != http.StatusNotFound {
 		return responseError(resp)
 	}
-	response := struct{ Data any }{Data: data}
+	response := httpapi.Response[any]{Data: data}
 	err = json.NewDecoder(resp.Body).Decode(&response)
 	if resp.StatusCode == http.StatusNotFound || err != nil {
 		return fmt.Errorf("get /api/v1/%s: %w", endpoint, errNoEndpoint)
@@ -117,7 +118,6 @@ func (f *serverFlags) vector(ctx context.Context, query string, params url.Value
 		return nil, err
 	}
 	defer body.Close()
-	var resp struct{ Data struct{ Result model.Vector } }
-	err = json.NewDecoder(body).Decode(&resp)
+	resp, err := httpapi.Read[struct{ Result model.Vector }](body)
 	return resp.Data.Result, err
 }

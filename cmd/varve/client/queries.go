@@ -10,6 +10,7 @@ import (
 
 	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/httpapi"
 )
 
 type queriesCmd struct {
@@ -49,11 +50,8 @@ func (c *queriesListCmd) Run(e cli.Env) error {
 	if reply.StatusCode != http.StatusOK {
 		return responseError(reply)
 	}
-	var response struct {
-		Data     json.RawMessage
-		Warnings []string
-	}
-	if err := json.NewDecoder(reply.Body).Decode(&response); err != nil {
+	response, err := httpapi.Read[json.RawMessage](reply.Body)
+	if err != nil {
 		return fmt.Errorf("read the response: %w", err)
 	}
 	for _, warning := range response.Warnings {

@@ -19,6 +19,7 @@ import (
 
 	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/httpapi"
 	"github.com/varvedb/varve/pkg/input"
 	"github.com/varvedb/varve/pkg/secret"
 )
@@ -50,15 +51,11 @@ Examples:
 	varve query --start=-30d --explain 'topk(5, max_over_time(DCGM_FI_DEV_POWER_USAGE[1h]))'`
 }
 
-// queryResponse is a response of the query and explain endpoints.
-type queryResponse struct {
-	Status, Error   string
-	Warnings, Infos []string
-	Data            struct {
-		ResultType model.ValueType
-		Result     json.RawMessage
-		Text       string // the plan
-	}
+// queryData is the data of the query and explain endpoints.
+type queryData struct {
+	ResultType model.ValueType
+	Result     json.RawMessage
+	Text       string // the plan
 }
 
 func (c *queryCmd) Run(e cli.Env) error {
@@ -80,23 +77,23 @@ func (c *queryCmd) Run(e cli.Env) error {
 	if err != nil {
 		return fmt.Errorf("read response: %w", err)
 	}
-	var resp queryResponse
+	var resp httpapi.Response[queryData]
 	if json.Unmarshal(body, &resp) != nil || resp.Status == "" {
 		return fmt.Errorf("unexpected response from %s: %s: %.200q", secret.Scrub(c.URL), reply.Status, body)
 	}
 
 	switch {
 	case c.Format == "json":
-		_, err = fmt.Fprintf(e.Stdout, "%s\n", body)
+		_, err = fmt.Fprintf(e.Stdout, "%s\n", bytes.TrimSpace(body))
 	case endpoint == "explain": // A query that fails may still have a plan.
 		_, err = io.WriteString(e.Stdout, resp.Data.Text)
-	case resp.Status == "success":
+	case resp.Status == httpapi.Success:
 		err = printResult(e.Stdout, resp.Data.ResultType, resp.Data.Result)
 	}
 	for _, annotation := range append(resp.Warnings, resp.Infos...) {
 		fmt.Fprintln(e.Stderr, annotation)
 	}
-	if resp.Status != "success" {
+	if resp.Status != httpapi.Success {
 		// A canceled query's 499 has no name, so the server's status line reads "499 status code 499".
 		status := strings.TrimSpace(fmt.Sprint(reply.StatusCode, " ", http.StatusText(reply.StatusCode)))
 		return fmt.Errorf("query failed (%s): %s", status, resp.Error)

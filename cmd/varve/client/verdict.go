@@ -12,6 +12,7 @@ import (
 	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/gpu/verdict"
 	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/httpapi"
 )
 
 type gpuVerdictCmd struct {
@@ -59,11 +60,8 @@ func (c *gpuVerdictCmd) Run(e cli.Env) error {
 		return err
 	}
 	defer body.Close()
-	var response struct {
-		Data     verdict.Verdict
-		Warnings []string
-	}
-	if err := json.NewDecoder(body).Decode(&response); err != nil {
+	response, err := httpapi.Read[verdict.Verdict](body)
+	if err != nil {
 		return fmt.Errorf("read the response: %w", err)
 	}
 	fmt.Fprintln(e.Stdout, describeVerdict(response.Data))

@@ -100,7 +100,7 @@ func (j *journal) readObject(ctx context.Context, name string) (*statement, erro
 	}
 	s, err := decodeStatement(data)
 	if errors.Is(err, format.ErrNewer) {
-		return nil, fmt.Errorf("statement %s: %w", name, err)
+		return nil, series.Errorf(series.Unavailable, "statement %s: %w", name, err)
 	}
 	if err != nil {
 		return nil, series.Errorf(series.Corrupt, "the statement %s is corrupt; move it away, and restore it from a "+
@@ -145,7 +145,7 @@ func (j *journal) append(ctx context.Context, s *statement) error {
 		return series.Errorf(series.Unavailable, "store the statement: %w", err)
 	}
 	if err := bucket.CreateObject(ctx, j.bucket, j.copyName(s.Number), data.Bytes()); err != nil {
-		return fmt.Errorf("the change is in force, but %s could not be copied to %s: %w",
+		return series.Errorf(series.Unavailable, "the change is in force, but %s could not be copied to %s: %w",
 			j.name(s.Number), j.copyName(s.Number), err)
 	}
 	return nil

@@ -31,6 +31,7 @@ import (
 	"github.com/varvedb/varve/pkg/auth/authtest"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
+	"github.com/varvedb/varve/pkg/httpapi"
 	"github.com/varvedb/varve/querier"
 	"github.com/varvedb/varve/querier/api"
 )
@@ -135,16 +136,13 @@ func (s *Server) UploadDir(dir string) {
 	require.NoError(s.T, s.Store.Sync(context.Background(), Tenant))
 }
 
-// Response is an HTTP response. The tagged fields hold Prometheus' API envelope if the body is JSON.
+// Response is an HTTP response. The envelope is filled in if the body is JSON.
 type Response struct {
-	Code      int
-	Header    http.Header
-	Body      string
-	Status    string          `json:"status"`
-	Data      json.RawMessage `json:"data"`
-	ErrorType string          `json:"errorType"`
-	Error     string          `json:"error"`
-	Warnings  []string        `json:"warnings"`
+	httpapi.Response[json.RawMessage]
+
+	Code   int
+	Header http.Header
+	Body   string
 }
 
 // Do sends a request, with form in the body for POST and in the URL otherwise. header holds pairs of names and values.
