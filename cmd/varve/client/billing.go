@@ -6,7 +6,6 @@ import (
 	"strconv"
 
 	"github.com/varvedb/varve/cmd/varve/cli"
-	"github.com/varvedb/varve/pkg/httpapi"
 )
 
 type billingCmd struct {
@@ -36,14 +35,9 @@ func (c *billingReopenCmd) Run(e cli.Env) error {
 // change asks the server to close or reopen the month. outcome is the format of the message, and takes the month.
 func (f *monthFlags) change(e cli.Env, action, outcome string) error {
 	params := url.Values{"month": {f.Month}, "force": {strconv.FormatBool(f.Force)}}
-	body, err := f.call(e.Ctx, "admin/billing/"+action, params, nil, nil)
+	response, err := decode[struct{ Notes []string }](f.call(e.Ctx, "admin/billing/"+action, params, nil, nil))
 	if err != nil {
 		return err
-	}
-	defer body.Close()
-	response, err := httpapi.Read[struct{ Notes []string }](body)
-	if err != nil {
-		return fmt.Errorf("read the response: %w", err)
 	}
 	for _, note := range response.Data.Notes {
 		fmt.Fprintln(e.Stderr, note)

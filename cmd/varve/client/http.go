@@ -79,6 +79,18 @@ func (f *serverFlags) call(
 	return nil, responseError(resp)
 }
 
+// decode reads and closes the result of call.
+func decode[T any](body io.ReadCloser, err error) (response httpapi.Response[T], _ error) {
+	if err != nil {
+		return response, err
+	}
+	defer body.Close()
+	if response, err = httpapi.Read[T](body); err != nil {
+		return response, fmt.Errorf("read the response: %w", err)
+	}
+	return response, nil
+}
+
 // responseError returns the status and the message of an unsuccessful response.
 func responseError(resp *http.Response) error {
 	text, _ := io.ReadAll(io.LimitReader(resp.Body, 64<<10))
@@ -113,11 +125,6 @@ func (f *serverFlags) vector(ctx context.Context, query string, params url.Value
 	form := url.Values{"query": {query}}
 	maps.Copy(form, params)
 	header := http.Header{"Content-Type": {"application/x-www-form-urlencoded"}}
-	body, err := f.call(ctx, "query", nil, header, []byte(form.Encode()))
-	if err != nil {
-		return nil, err
-	}
-	defer body.Close()
-	resp, err := httpapi.Read[struct{ Result model.Vector }](body)
+	resp, err := decode[struct{ Result model.Vector }](f.call(ctx, "query", nil, header, []byte(form.Encode())))
 	return resp.Data.Result, err
 }

@@ -12,7 +12,6 @@ import (
 	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/gpu/verdict"
 	"github.com/varvedb/varve/pkg/cliutil"
-	"github.com/varvedb/varve/pkg/httpapi"
 )
 
 type gpuVerdictCmd struct {
@@ -55,14 +54,9 @@ func (c *gpuVerdictCmd) Run(e cli.Env) error {
 	if c.Namespace != nil {
 		params.Set("namespace", *c.Namespace)
 	}
-	body, err := c.call(e.Ctx, "admin/gpu/verdict", params, nil, nil)
+	response, err := decode[verdict.Verdict](c.call(e.Ctx, "admin/gpu/verdict", params, nil, nil))
 	if err != nil {
 		return err
-	}
-	defer body.Close()
-	response, err := httpapi.Read[verdict.Verdict](body)
-	if err != nil {
-		return fmt.Errorf("read the response: %w", err)
 	}
 	fmt.Fprintln(e.Stdout, describeVerdict(response.Data))
 	if len(response.Warnings) > 0 {
