@@ -26,7 +26,7 @@ func Read[T any](body io.Reader) (Response[T], error) {
 	return resp, err
 }
 
-// Write sends a response as one line. If its data cannot be encoded, the client gets that error instead.
+// Write sends the same bytes as Prometheus would. If the data cannot be encoded, the client gets that error instead.
 func Write(w http.ResponseWriter, code int, resp Response[any]) {
 	body, err := json.Marshal(resp)
 	if err != nil {
@@ -35,12 +35,14 @@ func Write(w http.ResponseWriter, code int, resp Response[any]) {
 	}
 	w.Header().Set("Content-Type", "application/json")
 	w.WriteHeader(code)
-	_, _ = w.Write(append(body, '\n')) // This fails only if the client has disconnected.
+	_, _ = w.Write(body) // This fails only if the client has disconnected.
 }
 
-// WriteData responds with 200.
+// WriteData responds with 200 from an endpoint that is not part of the query API. It ends the line, because commands
+// print such responses as they are.
 func WriteData(w http.ResponseWriter, data any, warnings ...string) {
 	Write(w, http.StatusOK, Response[any]{Status: Success, Data: data, Warnings: warnings})
+	_, _ = io.WriteString(w, "\n")
 }
 
 // WriteError responds with the status and the message of err.

@@ -50,16 +50,10 @@ func StatusOf(err error) Status {
 // StatusOfKind ignores the cause of an error. That suits writes, because senders drop what they do not retry.
 // Prometheus retries a 429 only if retry_on_http_429 is set, so overload must be Unavailable rather than Limited.
 func StatusOfKind(kind series.Kind) Status {
-	switch kind {
-	case series.Invalid:
-		return BadData
-	case series.Limited:
-		return TooManyRequests
-	case series.Unavailable:
-		return Unavailable
-	default:
-		return Internal
-	}
+	return [...]Status{
+		series.Internal: Internal, series.Invalid: BadData, series.Limited: TooManyRequests,
+		series.Unavailable: Unavailable, series.Corrupt: Internal,
+	}[kind]
 }
 
 // Errorf returns an error with the status s, which applies unless the error is also of kind Invalid, Unavailable or

@@ -35,7 +35,7 @@ func (a *API) wrap(handle handlerFunc) http.Handler {
 		default:
 			texts, _ := warnings.AsStrings("", 0, 0)
 			slices.Sort(texts)
-			httpapi.WriteData(w, data, texts...)
+			httpapi.Write(w, http.StatusOK, httpapi.Response[any]{Status: httpapi.Success, Data: data, Warnings: texts})
 		}
 	})
 }

@@ -84,7 +84,7 @@ func (c *queryCmd) Run(e cli.Env) error {
 
 	switch {
 	case c.Format == "json":
-		_, err = fmt.Fprintf(e.Stdout, "%s\n", bytes.TrimSpace(body))
+		_, err = fmt.Fprintf(e.Stdout, "%s\n", body)
 	case endpoint == "explain": // A query that fails may still have a plan.
 		_, err = io.WriteString(e.Stdout, resp.Data.Text)
 	case resp.Status == httpapi.Success:
