@@ -4,6 +4,7 @@
 package alias
 
 import (
+	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -142,11 +143,9 @@ func Matchers(matchers []*labels.Matcher, names []string) []*labels.Matcher {
 
 // Annotation returns the PromQL info annotation that tells the user that the result for metric includes alias.
 func Annotation(metric, alias string) error {
-	return fmt.Errorf("%w: metric %s includes samples of its alias %s"+annotationSuffix,
-		annotations.PromQLInfo, metric, alias)
+	return fmt.Errorf("%w: metric %s includes samples of its alias %s, %w",
+		annotations.PromQLInfo, metric, alias, ErrConverted)
 }
 
-const annotationSuffix = ", converted to the same unit"
-
-// IsAnnotation reports whether err came from Annotation, possibly in another process.
-func IsAnnotation(err error) bool { return strings.HasSuffix(err.Error(), annotationSuffix) }
+// ErrConverted marks the results of Annotation.
+var ErrConverted = errors.New("converted to the same unit")

@@ -483,6 +483,7 @@ type Annotation struct {
 	Info          bool                   `protobuf:"varint,3,opt,name=info,proto3" json:"info,omitempty"`
 	PromqlWarning bool                   `protobuf:"varint,4,opt,name=promql_warning,json=promqlWarning,proto3" json:"promql_warning,omitempty"` // As opposed to a warning from storage.
 	Occurrences   *Occurrences           `protobuf:"bytes,5,opt,name=occurrences,proto3" json:"occurrences,omitempty"`                           // Set if the text sums them up.
+	Alias         bool                   `protobuf:"varint,6,opt,name=alias,proto3" json:"alias,omitempty"`                                      // It names an alias of a metric. Without this, the result is merely not cached.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -550,6 +551,13 @@ func (x *Annotation) GetOccurrences() *Occurrences {
 		return x.Occurrences
 	}
 	return nil
+}
+
+func (x *Annotation) GetAlias() bool {
+	if x != nil {
+		return x.Alias
+	}
+	return false
 }
 
 // Occurrences holds the details of the warning about overlapping start times, or of the info that histogram_quantile
@@ -717,14 +725,15 @@ const file_querier_proto_rawDesc = "" +
 	"\n" +
 	"QueryError\x12\x18\n" +
 	"\amessage\x18\x01 \x01(\fR\amessage\x12\x19\n" +
-	"\bbad_data\x18\x02 \x01(\bR\abadData\"\xae\x01\n" +
+	"\bbad_data\x18\x02 \x01(\bR\abadData\"\xc4\x01\n" +
 	"\n" +
 	"Annotation\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x12\n" +
 	"\x04text\x18\x02 \x01(\fR\x04text\x12\x12\n" +
 	"\x04info\x18\x03 \x01(\bR\x04info\x12%\n" +
 	"\x0epromql_warning\x18\x04 \x01(\bR\rpromqlWarning\x12?\n" +
-	"\voccurrences\x18\x05 \x01(\v2\x1d.varve.querier.v1.OccurrencesR\voccurrences\"\x9d\x02\n" +
+	"\voccurrences\x18\x05 \x01(\v2\x1d.varve.querier.v1.OccurrencesR\voccurrences\x12\x14\n" +
+	"\x05alias\x18\x06 \x01(\bR\x05alias\"\x9d\x02\n" +
 	"\vOccurrences\x12\x1f\n" +
 	"\vmetric_name\x18\x01 \x01(\fR\n" +
 	"metricName\x12%\n" +

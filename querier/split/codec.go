@@ -16,6 +16,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb/record"
 	"github.com/prometheus/prometheus/util/annotations"
 
+	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/proto/querierpb"
 	"github.com/varvedb/varve/querier/steps"
@@ -130,6 +131,7 @@ func encodeAnnotations(annos annotations.Annotations, query string) (out []*quer
 		encoded := &querierpb.Annotation{
 			Key:  []byte(err.Error()),
 			Info: errors.Is(err, annotations.PromQLInfo), PromqlWarning: errors.Is(err, annotations.PromQLWarning),
+			Alias: errors.Is(err, alias.ErrConverted),
 		}
 		if steps.IsSummary(err) {
 			encoded.Occurrences = encodeOccurrences(err)
@@ -177,6 +179,9 @@ func (a *remoteAnnotation) Unwrap() error {
 	return nil
 }
 
+func (a *remoteAnnotation) Is(target error) bool {
+	return target == alias.ErrConverted && a.encoded.GetAlias()
+}
 func (a *remoteAnnotation) SetQuery(query string) { a.showPosition = query != "" }
 func (a *remoteAnnotation) Merge(error) error     { return a }
 

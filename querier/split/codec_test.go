@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/querier/steps"
 )
 
@@ -56,6 +57,17 @@ func TestPointTakesNineBytes(t *testing.T) {
 }
 
 // Annotations must merge and read the same whether or not they have crossed the network.
+func TestAnnotationOfAliasComposesAfterRoundTrip(t *testing.T) {
+	ofAlias := alias.Annotation("new", "old")
+	lookalike := fmt.Errorf("%w: another, converted to the same unit", annotations.PromQLInfo)
+	var annos annotations.Annotations
+	annos.Add(ofAlias)
+	annos.Add(lookalike)
+	remote := decodeAnnotations(encodeAnnotations(annos, "new"))
+	require.True(t, steps.Composes(remote[ofAlias.Error()]))
+	require.False(t, steps.Composes(remote[lookalike.Error()]))
+}
+
 func TestAnnotationsRoundTrip(t *testing.T) {
 	const query = "1 + histogram_quantile(2, rate(x[5m]))"
 	position := posrange.PositionRange{Start: 4, End: 20}

@@ -146,7 +146,7 @@ func Composes(annotation error) bool {
 			return true
 		}
 	}
-	return alias.IsAnnotation(annotation)
+	return errors.Is(annotation, alias.ErrConverted)
 }
 
 // IsSummary reports whether an annotation's text counts the steps or samples that caused it. Any other annotation reads
