@@ -167,7 +167,7 @@ func TestFixtureOfSingleProcessOnS3(t *testing.T) {
 		root, s3 := openRemoteFixture(t, "single-bucket")
 		s := newFixtureSingle(t, root, s3)
 		s.start()
-		require.False(t, s.server.probe.mayBeCopy, "the heartbeats on the disk and in the bucket agree")
+		require.False(t, s.server.probe.MayBeCopy, "the heartbeats on the disk and in the bucket agree")
 		require.Equal(t, []series.LostRange{fixtureLoss()}, s.server.lostRanges())
 		s.requireRestored()
 		// The query was served from the range cache in the fixture.
@@ -190,7 +190,7 @@ func TestFixtureOfSingleProcessOnS3(t *testing.T) {
 		// A suspected copy waits for three intervals, to see whether the original is still running.
 		s.serveFlags = append(s.serveFlags, "--ingester.heartbeat-interval=100ms")
 		s.start()
-		require.True(t, s.server.probe.mayBeCopy)
+		require.True(t, s.server.probe.MayBeCopy)
 	})
 }
 

@@ -4,12 +4,10 @@ import (
 	"crypto/tls"
 	"encoding/json"
 	"fmt"
-	"log"
 	"log/slog"
 	"math"
 	"net"
 	"net/http"
-	"strings"
 	"syscall"
 	"time"
 
@@ -91,7 +89,7 @@ func (s *server) listen() error {
 	if s.guard, err = auth.NewGuard(cfg); err != nil {
 		return err
 	}
-	if err := s.reloader.watch("credentials", s.flags.Auth.CredentialsFile, s.guard.Load); err != nil {
+	if err := s.reloader.Watch("credentials", s.flags.Auth.CredentialsFile, s.guard.Load); err != nil {
 		return err
 	}
 
@@ -150,28 +148,10 @@ func (s *server) newHTTPServer() *http.Server {
 		ReadHeaderTimeout: 10 * time.Second,
 		ReadTimeout:       2 * time.Minute, // The distributor applies a stricter deadline to stalled writes.
 		IdleTimeout:       5 * time.Minute,
-		ErrorLog:          log.New(&httpErrorLog{log: s.log.With("component", "http")}, "", 0),
+		ErrorLog:          transport.NewHTTPErrorLog(s.log.With("component", "http")),
 	}
 	transport.TrackConnections(server)
 	return server
-}
-
-// httpErrorLog receives the errors of net/http. Any client can cause errors, so all but panics are rate-limited.
-type httpErrorLog struct {
-	log     *slog.Logger
-	limiter transport.LogLimiter
-}
-
-func (l *httpErrorLog) Write(line []byte) (int, error) {
-	text := strings.TrimSpace(string(line))
-	// A panic is logged as "http: panic serving ...". Later in a line, the same words may come from a client.
-	_, message, _ := strings.Cut(text, ": ")
-	if strings.HasPrefix(message, "panic serving") {
-		l.log.Error(text)
-	} else if l.limiter.Allow(text, time.Now()) {
-		l.log.Warn(transport.TruncateLog(text))
-	}
-	return len(line), nil
 }
 
 // closeWhenStopping disables keep-alive once shutdown has begun. Behind a TCP load balancer, clients would otherwise

@@ -112,18 +112,18 @@ func (s *server) start(ctx context.Context) error {
 		return err
 	}
 
-	// The probe checks that the bucket works and belongs to this installation; see bucketProbe. It runs concurrently, so
-	// that a bucket outage does not delay the WAL replay. The replay waits only if the data directory may be a copy of
-	// another, which must accept no samples before the probe has passed.
+	// The probe checks that the bucket works and belongs to this installation. It runs concurrently, so that a bucket
+	// outage does not delay the WAL replay. The replay waits only if the data directory may be a copy of another, which
+	// must accept no samples before the probe has passed.
 	s.probing.Go(func() error {
-		err := s.probe.run(ctx, s.cluster)
+		err := s.probe.Run(ctx, s.cluster)
 		if err != nil {
 			s.shutdown()
 		}
 		return err
 	})
-	if s.probe.mayBeCopy {
-		if err := s.probe.await(ctx); err != nil {
+	if s.probe.MayBeCopy {
+		if err := s.probe.Await(ctx); err != nil {
 			return err
 		}
 	}
@@ -158,19 +158,19 @@ func (s *server) setBootMarker() {
 
 // loadTombstones prepares the distributor for a bucket outage, as soon as the process may use the bucket.
 func (s *server) loadTombstones(ctx context.Context) {
-	if s.probe.await(ctx) == nil {
+	if s.probe.Await(ctx) == nil {
 		s.distributor.LoadTombstones(ctx)
 	}
 }
 
 // activate makes a member active once it may use the bucket.
 func (s *server) activate(ctx context.Context) error {
-	if err := s.probe.await(ctx); err != nil {
+	if err := s.probe.Await(ctx); err != nil {
 		return err
 	}
 	// If a single process used the bucket before, its samples have no replicas, so a quorum read would miss them. Its
 	// successor holds the bucket, which keeps the other members out, until they are uploaded or reported as lost.
-	guard := s.probe.guard
+	guard := s.probe.Guard
 	if s.ingester != nil && (guard.Holds() || cluster.WasStandalone(s.flags.StoragePath)) {
 		if err := s.cluster.SucceedStandalone(ctx, guard.Release); err != nil {
 			return err
@@ -187,7 +187,7 @@ func (s *server) ready() error {
 	if s.flags.ReadOnly {
 		return nil
 	}
-	if err := s.probe.ready(); err != nil {
+	if err := s.probe.Ready(); err != nil {
 		return err
 	}
 	if s.ingester != nil {

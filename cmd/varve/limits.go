@@ -33,7 +33,7 @@ func (s *server) initLimits() error {
 	f := s.flags
 	s.currentLimits.Store(f.limits)
 	s.registry.MustRegister(limitsCollector{s})
-	return s.reloader.watch("limits", f.LimitsFile, func(content []byte) error {
+	return s.reloader.Watch("limits", f.LimitsFile, func(content []byte) error {
 		defaults := f.defaultLimits()
 		defaults.Retention = f.Retention
 		l, err := cli.ParseLimits(content, defaults, f.aliases, &f.DedupFlags)

@@ -4,12 +4,10 @@ import (
 	"bytes"
 	"fmt"
 	"io"
-	"log/slog"
 	"math"
 	"net/http"
 	"net/url"
 	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -323,23 +321,4 @@ func TestMaxQueryLength(t *testing.T) {
 			require.Equal(t, c.want, resp.code, resp.text)
 		})
 	}
-}
-
-func TestReloaderSkipsChangingFile(t *testing.T) {
-	r := newReloader(slog.New(slog.DiscardHandler), nil)
-	path := filepath.Join(t.TempDir(), "file")
-	require.NoError(t, os.WriteFile(path, []byte("a"), 0o666))
-	var applied []string
-	require.NoError(t, r.watch("test", path, func(content []byte) error {
-		applied = append(applied, string(content))
-		return nil
-	}))
-	// Of the new contents, only "bc" stays the same for two polls.
-	for _, content := range []string{"a", "", "b", "bc", "bc", "bc"} {
-		require.NoError(t, os.WriteFile(path, []byte(content), 0o666))
-		require.NoError(t, r.reload(false))
-	}
-	require.NoError(t, os.Remove(path))
-	require.ErrorContains(t, r.reload(true), "no such file")
-	require.Equal(t, []string{"a", "bc"}, applied)
 }

@@ -2,7 +2,6 @@ package main
 
 import (
 	"os"
-	"slices"
 	"time"
 
 	"github.com/varvedb/varve/gpu/capacity/billing"
@@ -11,7 +10,7 @@ import (
 // initPrices keeps the settings of reports up to date with --capacity.prices-file.
 func (s *server) initPrices() error {
 	s.reportSettings.Store(&s.flags.capacity)
-	return s.reloader.watch("prices", s.flags.Capacity.PricesFile, func(content []byte) error {
+	return s.reloader.Watch("prices", s.flags.Capacity.PricesFile, func(content []byte) error {
 		prices, err := s.flags.parsePrices(content)
 		if err != nil {
 			return err
@@ -43,17 +42,9 @@ func (f *serveCmd) validatePricesFile(path string) error {
 
 // reloadPrices applies --capacity.prices-file now, so that a month is not closed with the prices before an edit.
 func (s *server) reloadPrices() error {
-	r := s.reloader
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	i := slices.IndexFunc(r.files, func(f *watchedFile) bool { return f.name == "prices" })
-	if i < 0 { // The flag is not set.
-		return nil
+	err := s.reloader.ReloadFile("prices")
+	if err != nil {
+		s.log.Error("failed to reload the prices", "component", "reloader", "err", err)
 	}
-	file := r.files[i]
-	if err := r.load(file, file.state()); err != nil {
-		r.log.Error("failed to reload the prices", "err", err)
-		return err
-	}
-	return nil
+	return err
 }

@@ -135,7 +135,7 @@ func TestLostInputsAreReported(t *testing.T) {
 	}
 
 	require.NoError(t, os.WriteFile(limits, []byte("tenants: {flooded: {max_series: 500}}"), 0o666))
-	require.NoError(t, s.reloader.reload(true))
+	require.NoError(t, s.reloader.Reload(true))
 	s.writeSeries(t, "dropped", xid, 1, "job", "debug")
 	s.waitModel(t, `absent(ALERTS{alertname="GPUInputsLost"})`, "X-Scope-OrgID", "dropped")
 }

@@ -88,7 +88,7 @@ func TestNotReadyWhileBucketRejectsProbe(t *testing.T) {
 				require.NoError(t, s.backend.CreateBucket("metrics"))
 			}
 			// Probe now instead of waiting for the next retry.
-			require.NoError(t, srv.probe.try(t.Context(), nil))
+			require.NoError(t, srv.probe.Try(t.Context(), nil))
 			srv.waitReady(t, 200, "")
 		})
 	}
@@ -108,7 +108,7 @@ func TestReadyDuringBucketOutage(t *testing.T) {
 	s.reject.Store(&denied)
 	srv, stop = startServer(t, args...)
 	srv.waitReady(t, 200, "")
-	require.Error(t, srv.probe.try(t.Context(), nil))
+	require.Error(t, srv.probe.Try(t.Context(), nil))
 	srv.waitReady(t, 200, "")
 	srv.writeSample(t)
 	stop()

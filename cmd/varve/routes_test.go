@@ -282,7 +282,7 @@ func TestTokenCreate(t *testing.T) {
 	require.NotContains(t, string(content), "varve_")
 	require.Equal(t, 2, strings.Count(string(content), "name:"))
 	require.Equal(t, 1, strings.Count(string(content), "expires:"))
-	require.NoError(t, s.reloader.reload(true))
+	require.NoError(t, s.reloader.Reload(true))
 
 	query := func(args ...string) error {
 		_, err := execute(t, append([]string{"query", "--url=http://" + s.listener.Addr().String(), "1"}, args...)...)

@@ -102,7 +102,7 @@ func (s *server) initPriority() error {
 	s.priority = metrics.Has
 	s.gpuLabels = metrics.GPULabels
 	// A mistake in a rule file must not keep an ingester from starting. The other files still apply.
-	if err := s.reloader.watchWith("sources", s.flags.Rules.Dir, groups.ReadDir, metrics.LoadDir); err != nil {
+	if err := s.reloader.WatchWith("sources", s.flags.Rules.Dir, groups.ReadDir, metrics.LoadDir); err != nil {
 		s.log.Warn("failed to load --rules.dir, the metrics of its sources may lack priority", "err", err)
 	}
 	return nil
@@ -190,7 +190,7 @@ func (s *server) initRuler() (err error) {
 	if s.ruler, err = ruler.New(s.flags.rulerConfig(s.listener.Addr().String()), options); err != nil {
 		return err
 	}
-	return s.reloader.watchWith("rules", s.flags.Rules.Dir, groups.ReadDir, s.ruler.Groups.LoadDir)
+	return s.reloader.WatchWith("rules", s.flags.Rules.Dir, groups.ReadDir, s.ruler.Groups.LoadDir)
 }
 
 // reportLateSamples has the distributor tell the rulers, through a queue in the bucket, about samples that arrived

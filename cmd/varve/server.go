@@ -37,6 +37,7 @@ import (
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/budget"
+	"github.com/varvedb/varve/pkg/reload"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/usage"
 	"github.com/varvedb/varve/proto/clusterpb"
@@ -72,7 +73,7 @@ func (f *serveCmd) Run(e cli.Env) error {
 		}
 	}
 	go budget.TuneGC(e.Ctx, s.ready)
-	go s.reloader.run(e.Ctx, hangup)
+	go s.reloader.Run(e.Ctx, hangup)
 	return s.run(e.Ctx)
 }
 
@@ -85,7 +86,7 @@ type server struct {
 	flags    *serveCmd
 	registry *prometheus.Registry
 	queries  *budget.Pool // The memory that all queries share.
-	reloader *reloader
+	reloader *reload.Reloader
 	started  time.Time
 
 	currentLimits  atomic.Pointer[cli.TenantLimits]
@@ -95,9 +96,9 @@ type server struct {
 
 	bucket      *bucket.Client
 	catalog     *catalog.Catalog
-	probe       *bucketProbe        // Nil with --read-only.
-	cluster     *cluster.Cluster    // Nil if standalone.
-	standalone  *cluster.Standalone // Nil in a cluster, and without an ingester.
+	probe       *cluster.BucketProbe // Nil with --read-only.
+	cluster     *cluster.Cluster     // Nil if standalone.
+	standalone  *cluster.Standalone  // Nil in a cluster, and without an ingester.
 	ingester    *ingester.Ingester
 	rangeCache  *rangecache.Reader
 	bucketStore *store.Store
@@ -135,7 +136,7 @@ func newServer(ctx context.Context, f *serveCmd, log *slog.Logger) (_ *server, e
 	s.started = time.Now()
 	s.registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	s.registry.MustRegister(buildInfoMetric(), roleMetric(f.roles))
-	s.reloader = newReloader(log.With("component", "reloader"), s.registry)
+	s.reloader = reload.New(log.With("component", "reloader"), s.registry)
 	if err := errors.Join(s.initLimits(), s.initPrices()); err != nil {
 		return nil, err
 	}
@@ -290,17 +291,17 @@ func (s *server) initCluster() (err error) {
 	}
 	log := s.log.With("component", "cluster")
 	cfg := s.flags.clusterConfig(log)
-	cfg.Installation = s.probe.guard.ID()
+	cfg.Installation = s.probe.Guard.ID()
 	cfg.Uptime = s.uptime
 	if cfg.BucketIdentity, err = s.bucket.Identity(); err != nil {
-		return fmt.Errorf("identify bucket: %w", suggestReadOnly(err))
+		return fmt.Errorf("identify bucket: %w", bucket.SuggestReadOnly(err))
 	}
 	s.cluster, err = cluster.New(cfg, cluster.Options{
 		Bucket:   s.bucket,
 		Ingester: s.ingester,
 		Logger:   log,
 		HTTPAddr: s.listener.Addr(),
-		DiskID:   s.probe.guard.DiskID,
+		DiskID:   s.probe.Guard.DiskID,
 		Shutdown: func() { s.shutdown() },
 
 		ReloadTombstones: s.reloadTombstones,
@@ -379,7 +380,7 @@ func (s *server) initQueryAPI() (err error) {
 		Build:         buildInfo(),
 		Flags:         s.visibleFlags,
 		ConfigYAML:    s.visibleConfig,
-		ReloadStatus:  s.reloader.status,
+		ReloadStatus:  s.reloader.Status,
 	}
 	if s.flags.Web.EnableAdminAPI {
 		apiOptions.Admin = &api.AdminOptions{Catalog: s.catalog, Reload: s.reloadTombstonesEverywhere}

@@ -11,6 +11,8 @@ import (
 
 	"github.com/johannesboyne/gofakes3"
 	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/pkg/reload"
 )
 
 // storeFault is a value of s3Server.reject.
@@ -248,8 +250,8 @@ func TestBucketKeyIsReloaded(t *testing.T) {
 	srv.requireResponse(t, http.MethodPost, "/-/reload", 500, "InvalidAccessKeyId")
 	requireUploads(t)
 	acceptOnly("next")
-	for range reloadRetryPolls {
-		require.NoError(t, srv.reloader.reload(false))
+	for range reload.RetryPolls {
+		require.NoError(t, srv.reloader.Reload(false))
 	}
 	requireUploads(t)
 	srv.requireResponse(t, http.MethodGet, "/metrics", 200, `varve_config_last_reload_successful{file="bucket"} 1`)

@@ -374,7 +374,7 @@ func TestUsageCoversTheCluster(t *testing.T) {
 
 	withBadFile, _ := join("ruler", "--rules.dir="+dir)
 	require.NoError(t, os.WriteFile(extension, []byte("groups: ["), 0o666))
-	require.Error(t, withBadFile.reloader.reload(true))
+	require.Error(t, withBadFile.reloader.Reload(true))
 	first.waitResponse(t, "/api/v1/status/usage", "extension.yml")
 	first.requireResponse(t, http.MethodGet, proposal, http.StatusServiceUnavailable, "extension.yml")
 }

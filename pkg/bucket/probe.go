@@ -7,7 +7,9 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"os"
 	"slices"
+	"syscall"
 
 	"github.com/Azure/azure-sdk-for-go/sdk/azcore"
 	"github.com/minio/minio-go/v7"
@@ -112,4 +114,12 @@ func httpStatus(err error) int {
 		return azure.StatusCode
 	}
 	return 0
+}
+
+// SuggestReadOnly adds advice to an error that a read-only bucket may have caused.
+func SuggestReadOnly(err error) error {
+	if IsRejection(err) || errors.Is(err, os.ErrPermission) || errors.Is(err, syscall.EROFS) {
+		return fmt.Errorf("%w; to query a read-only copy, use --read-only", err)
+	}
+	return err
 }

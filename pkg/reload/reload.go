@@ -1,4 +1,5 @@
-package main
+// Package reload applies configuration files at run time, when they change and on request.
+package reload
 
 import (
 	"context"
@@ -14,18 +15,19 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promauto"
 )
 
-// reloadPollInterval is how often files are checked for changes. Reading them by path, unlike file system
+// pollInterval is how often files are checked for changes. Reading them by path, unlike file system
 // notifications, also detects swapped symbolic links, as in a Kubernetes volume, and works on network file systems.
-const reloadPollInterval = time.Second
+const pollInterval = time.Second
 
-// errReloadAgain marks the failure to apply a file that may be valid. The file is tried again after reloadRetryPolls.
-var errReloadAgain = errors.New("will try again")
+// ErrTryAgain marks the failure to apply a file that may be valid.
+var ErrTryAgain = errors.New("will try again")
 
-const reloadRetryPolls = 10
+// RetryPolls is the number of polls between the attempts to apply a file that has failed with ErrTryAgain.
+const RetryPolls = 10
 
-// reloader applies configuration files at run time: when they change, on SIGHUP and on POST /-/reload. Each file
+// Reloader applies configuration files at run time: when they change, on SIGHUP and on POST /-/reload. Each file
 // succeeds or fails on its own.
-type reloader struct {
+type Reloader struct {
 	log         *slog.Logger
 	successful  *prometheus.GaugeVec
 	successTime *prometheus.GaugeVec
@@ -56,8 +58,9 @@ func (f *watchedFile) state() fileState {
 	return fileState{content: string(content)}
 }
 
-func newReloader(log *slog.Logger, reg prometheus.Registerer) *reloader {
-	return &reloader{
+// New returns a Reloader without files. reg may be nil.
+func New(log *slog.Logger, reg prometheus.Registerer) *Reloader {
+	return &Reloader{
 		log: log,
 		successful: promauto.With(reg).NewGaugeVec(prometheus.GaugeOpts{
 			Name: "varve_config_last_reload_successful",
@@ -70,15 +73,15 @@ func newReloader(log *slog.Logger, reg prometheus.Registerer) *reloader {
 	}
 }
 
-// watch calls apply with the content of the file at path, now and on every reload. If apply fails, it must leave the
+// Watch calls apply with the content of the file at path, now and on every reload. If apply fails, it must leave the
 // running configuration unchanged. Its error is logged and sent to the client of /-/reload, so it must not quote
 // secrets. name identifies the file in metrics. An empty path is ignored.
-func (r *reloader) watch(name, path string, apply func(content []byte) error) error {
-	return r.watchWith(name, path, os.ReadFile, apply)
+func (r *Reloader) Watch(name, path string, apply func(content []byte) error) error {
+	return r.WatchWith(name, path, os.ReadFile, apply)
 }
 
-// watchWith is like watch, but gets the content from read.
-func (r *reloader) watchWith(name, path string, read func(string) ([]byte, error), apply func([]byte) error) error {
+// WatchWith is like Watch, but gets the content from read.
+func (r *Reloader) WatchWith(name, path string, read func(string) ([]byte, error), apply func([]byte) error) error {
 	if path == "" {
 		return nil
 	}
@@ -97,14 +100,14 @@ func (f *watchedFile) applyState(state fileState) error {
 }
 
 // load applies a state of the file and records the outcome. The caller must hold r.mu.
-func (r *reloader) load(f *watchedFile, state fileState) error {
+func (r *Reloader) load(f *watchedFile, state fileState) error {
 	f.polled = state
 	f.loaded = state
 	err := f.applyState(state)
 	f.failed = err != nil
 	f.retryIn = 0
-	if errors.Is(err, errReloadAgain) {
-		f.retryIn = reloadRetryPolls
+	if errors.Is(err, ErrTryAgain) {
+		f.retryIn = RetryPolls
 	}
 	if err != nil {
 		r.successful.WithLabelValues(f.name).Set(0)
@@ -116,9 +119,9 @@ func (r *reloader) load(f *watchedFile, state fileState) error {
 	return nil
 }
 
-// reload applies all files if force is set. Otherwise it applies those that have changed and then stayed the same
+// Reload applies all files if force is set. Otherwise it applies those that have changed and then stayed the same
 // since the previous call, which skips a file that is still being written.
-func (r *reloader) reload(force bool) (errs error) {
+func (r *Reloader) Reload(force bool) (errs error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for _, f := range r.files {
@@ -144,8 +147,20 @@ func (r *reloader) reload(force bool) (errs error) {
 	return errs
 }
 
-// status reports whether the last reload of every file succeeded, and when a file was last applied.
-func (r *reloader) status() (ok bool, last time.Time) {
+// ReloadFile applies the file of that name now, if one is watched. It leaves it to the caller to log an error.
+func (r *Reloader) ReloadFile(name string) error {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, f := range r.files {
+		if f.name == name {
+			return r.load(f, f.state())
+		}
+	}
+	return nil
+}
+
+// Status reports whether the last reload of every file succeeded, and when a file was last applied.
+func (r *Reloader) Status() (ok bool, last time.Time) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	ok = true
@@ -160,30 +175,30 @@ func (r *reloader) status() (ok bool, last time.Time) {
 	return ok, last
 }
 
-// run reloads changed files, and all files on each signal from hangup, until ctx is canceled.
-func (r *reloader) run(ctx context.Context, hangup <-chan os.Signal) {
-	ticker := time.NewTicker(reloadPollInterval)
+// Run reloads changed files, and all files on each signal from hangup, until ctx is canceled.
+func (r *Reloader) Run(ctx context.Context, hangup <-chan os.Signal) {
+	ticker := time.NewTicker(pollInterval)
 	defer ticker.Stop()
 	for {
 		select {
 		case <-ctx.Done():
 			return
 		case <-hangup:
-			_ = r.reload(true) // Errors are logged.
+			_ = r.Reload(true) // Errors are logged.
 		case <-ticker.C:
-			_ = r.reload(false)
+			_ = r.Reload(false)
 		}
 	}
 }
 
 // ServeHTTP reloads all files of this process. As in Prometheus, a failure is a 500.
-func (r *reloader) ServeHTTP(w http.ResponseWriter, req *http.Request) {
+func (r *Reloader) ServeHTTP(w http.ResponseWriter, req *http.Request) {
 	if req.Method != http.MethodPost && req.Method != http.MethodPut {
 		w.Header().Set("Allow", "POST, PUT")
 		http.Error(w, "method not allowed, use POST", http.StatusMethodNotAllowed)
 		return
 	}
-	if err := r.reload(true); err != nil {
+	if err := r.Reload(true); err != nil {
 		http.Error(w, err.Error(), http.StatusInternalServerError)
 	}
 }

@@ -1,8 +1,7 @@
-package main
+package transport
 
 import (
 	"bytes"
-	"log"
 	"log/slog"
 	"strings"
 	"testing"
@@ -12,7 +11,7 @@ import (
 
 func TestHTTPErrorLogIsLimited(t *testing.T) {
 	var out bytes.Buffer
-	errorLog := log.New(&httpErrorLog{log: slog.New(slog.NewTextHandler(&out, nil))}, "", 0)
+	errorLog := NewHTTPErrorLog(slog.New(slog.NewTextHandler(&out, nil)))
 	long := strings.Repeat("x", 50_000)
 	// The limiter treats these lines as one message. The client's words "panic serving" must not exempt them.
 	for port := range 10 {

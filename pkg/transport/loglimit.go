@@ -2,7 +2,10 @@ package transport
 
 import (
 	"fmt"
+	"log"
+	"log/slog"
 	"regexp"
+	"strings"
 	"sync"
 	"time"
 )
@@ -42,4 +45,25 @@ func (l *LogLimiter) Allow(message string, now time.Time) bool {
 	}
 	l.seen[key] = true
 	return true
+}
+
+// NewHTTPErrorLog returns the ErrorLog of an http.Server. Any client can cause errors, so all but panics are
+// rate-limited.
+func NewHTTPErrorLog(out *slog.Logger) *log.Logger { return log.New(&httpErrorLog{log: out}, "", 0) }
+
+type httpErrorLog struct {
+	log     *slog.Logger
+	limiter LogLimiter
+}
+
+func (l *httpErrorLog) Write(line []byte) (int, error) {
+	text := strings.TrimSpace(string(line))
+	// A panic is logged as "http: panic serving ...". Later in a line, the same words may come from a client.
+	_, message, _ := strings.Cut(text, ": ")
+	if strings.HasPrefix(message, "panic serving") {
+		l.log.Error(text)
+	} else if l.limiter.Allow(text, time.Now()) {
+		l.log.Warn(TruncateLog(text))
+	}
+	return len(line), nil
 }
