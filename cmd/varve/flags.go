@@ -17,6 +17,7 @@ import (
 	"github.com/varvedb/varve/gpu/capacity/billing"
 	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/auth"
+	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/input"
 	"github.com/varvedb/varve/pkg/secret"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -256,7 +257,7 @@ func (f *serveCmd) complete(flags []*kong.Flag, file *configFile) (err error) {
 // completeMemory divides --memory.limit, and fills in and validates the flags that default to a share of it.
 func (f *serveCmd) completeMemory() error {
 	if f.MemoryLimit == 0 {
-		f.MemoryLimit = units.Base2Bytes(defaultMemoryLimit())
+		f.MemoryLimit = units.Base2Bytes(budget.DefaultMemoryLimit())
 	} else if f.MemoryLimit < minMemoryLimit {
 		return fmt.Errorf("--memory.limit: must be at least %s, got %s", minMemoryLimit, f.MemoryLimit)
 	}

@@ -1,11 +1,6 @@
 package main
 
 import (
-	"math"
-	"runtime/debug"
-	"runtime/metrics"
-
-	"github.com/KimMachineGun/automemlimit/memlimit"
 	"github.com/alecthomas/units"
 
 	"github.com/varvedb/varve/cluster/gossip"
@@ -13,41 +8,6 @@ import (
 
 // minMemoryLimit is the smallest --memory.limit that leaves space for a TSDB head.
 const minMemoryLimit = 128 * units.MiB
-
-// defaultMemoryLimit returns GOMEMLIMIT if it is set, or else 90% of the cgroup's or host's memory. If that is unknown,
-// memory is unlimited.
-func defaultMemoryLimit() int64 {
-	if limit := debug.SetMemoryLimit(-1); limit != math.MaxInt64 {
-		return limit
-	}
-	available, err := memlimit.ApplyFallback(memlimit.FromCgroup, memlimit.FromSystem)()
-	if err != nil || available > math.MaxInt64 {
-		return math.MaxInt64
-	}
-	return int64(available / 10 * 9)
-}
-
-// runtimeLimit returns the Go runtime's part of --memory.limit. The runtime lets garbage fill all of it, may briefly
-// exceed it, and does not count the program's static data.
-func runtimeLimit(limit int64) int64 {
-	if limit == math.MaxInt64 { // Unlimited.
-		return limit
-	}
-	return limit - min(limit/32, 32<<20)
-}
-
-// memoryUsage returns the bytes that the runtime counts toward its memory limit, and that limit.
-func memoryUsage() (used, limit int64) {
-	samples := []metrics.Sample{
-		{Name: "/memory/classes/total:bytes"},
-		{Name: "/memory/classes/heap/released:bytes"},
-		{Name: "/gc/gomemlimit:bytes"},
-	}
-	metrics.Read(samples)
-	total := samples[0].Value.Uint64()
-	released := samples[1].Value.Uint64()
-	return int64(total - released), int64(samples[2].Value.Uint64())
-}
 
 // memoryShares divides --memory.limit. All sizes are in bytes.
 type memoryShares struct {

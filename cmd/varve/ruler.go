@@ -6,9 +6,7 @@ import (
 	"io"
 	"maps"
 	"net/url"
-	"os"
 	"path/filepath"
-	"runtime/debug"
 	"slices"
 	"strings"
 	"time"
@@ -17,6 +15,7 @@ import (
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/alias"
+	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/ruler"
@@ -167,7 +166,7 @@ func (s *server) initRuler() (err error) {
 			Query:         s.evaluateRule,
 			ReplicaLabels: s.flags.ReplicaLabelsOf,
 			Limits:        s.limits,
-			Memory:        memoryUsage,
+			Memory:        budget.MemoryUsage,
 			Logger:        s.log.With("component", "ruler"),
 			Registerer:    s.registry,
 			Now:           s.flags.now,
@@ -202,38 +201,4 @@ func (s *server) reportLateSamples(ctx context.Context) {
 			s.distributor.ReportLate(ctx)
 		}
 	}
-}
-
-// crashReportFile, under --storage.path, receives a copy of the runtime's output if the process crashes.
-const crashReportFile = "crash-report"
-
-// trackCrashes passes the crash report of the previous process to the ruler, and prepares that of this one. The ruler
-// quarantines the rule group, if any, that caused the crash.
-func (s *server) trackCrashes(ctx context.Context) error {
-	if err := os.MkdirAll(s.flags.StoragePath, 0o777); err != nil {
-		return err
-	}
-	path := filepath.Join(s.flags.StoragePath, crashReportFile)
-	file, err := os.OpenFile(path, os.O_RDWR|os.O_CREATE|os.O_APPEND, 0o600)
-	if err != nil {
-		return err
-	}
-	defer file.Close()
-
-	report, err := io.ReadAll(io.LimitReader(file, 1<<20)) // The goroutine that crashed comes first.
-	if err != nil {
-		return err
-	}
-	s.ruler.Guard.ReportCrash(ctx, report)
-	if err := file.Truncate(0); err != nil {
-		return err
-	}
-
-	// The rule group is a pprof label of its goroutines. Tracebacks print labels only with this setting, which go:debug
-	// directives do not accept.
-	godebug := strings.TrimPrefix(os.Getenv("GODEBUG")+",tracebacklabels=1", ",")
-	if err := os.Setenv("GODEBUG", godebug); err != nil {
-		return err
-	}
-	return debug.SetCrashOutput(file, debug.CrashOptions{})
 }

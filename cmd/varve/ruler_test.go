@@ -6,12 +6,10 @@ import (
 	"crypto/sha256"
 	"fmt"
 	"io"
-	"log/slog"
 	"net/http"
 	"net/http/httptest"
 	"os"
 	"path/filepath"
-	"runtime/debug"
 	"strings"
 	"sync"
 	"testing"
@@ -205,28 +203,4 @@ func TestAlertmanagerErrorsHideSecrets(t *testing.T) {
 	} {
 		check("--alertmanager.http-config-file=" + writeConfig(t, strings.ReplaceAll(config, "$", canary)))
 	}
-}
-
-func TestCrashReportIsReadOnce(t *testing.T) {
-	t.Setenv("GODEBUG", os.Getenv("GODEBUG")) // trackCrashes changes it.
-	defer func() { require.NoError(t, debug.SetCrashOutput(nil, debug.CrashOptions{})) }()
-	dir := t.TempDir()
-	path := filepath.Join(dir, crashReportFile)
-	// The label has the ID and the fingerprint of the group that was running. The ruler must quarantine it.
-	const header = `goroutine 7 [running labels:{"rule_group": "a/1.json 2"}]:` + "\n"
-	require.NoError(t, os.WriteFile(path, []byte(header), 0o600))
-	f, err := parseServe(t, "", "--web.listen-address=127.0.0.1:0", "--storage.path="+dir)
-	require.NoError(t, err)
-	s, err := newServer(t.Context(), f, slog.New(slog.DiscardHandler))
-	require.NoError(t, err)
-	require.NoError(t, s.trackCrashes(t.Context()))
-	exists, err := s.bucket.Exists(t.Context(), "__varve__/quarantine/a/1.json")
-	require.NoError(t, err)
-	require.True(t, exists)
-	report, err := os.ReadFile(path)
-	require.NoError(t, err)
-	require.Empty(t, report)
-	ctx, cancel := context.WithCancel(t.Context())
-	cancel()
-	require.NoError(t, s.run(ctx)) // This releases the server's resources.
 }

@@ -60,7 +60,7 @@ Examples:
 }
 
 func (f *serveCmd) Run(e cli.Env) error {
-	debug.SetMemoryLimit(runtimeLimit(int64(f.MemoryLimit)))
+	debug.SetMemoryLimit(budget.RuntimeLimit(int64(f.MemoryLimit)))
 	hangup := make(chan os.Signal, 1)
 	signal.Notify(hangup, syscall.SIGHUP) // Never stopped: SIGHUP must not kill the process during shutdown either.
 	s, err := newServer(e.Ctx, f, f.logger(e.Stderr))
@@ -68,7 +68,7 @@ func (f *serveCmd) Run(e cli.Env) error {
 		return err
 	}
 	if f.roles.Has(gossip.Ruler) {
-		if err := s.trackCrashes(e.Ctx); err != nil {
+		if err := s.ruler.Guard.TrackCrashes(e.Ctx, f.StoragePath); err != nil {
 			s.log.Warn("failed to track crashes, a rule group that causes one may run again", "err", err)
 		}
 	}

@@ -10,6 +10,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/distributor"
 	"github.com/varvedb/varve/ingester"
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/httpapi"
@@ -70,10 +71,10 @@ func (s *server) serveTenantStatus(w http.ResponseWriter, r *http.Request) {
 	if err != nil {
 		status["ingestionError"] = err.Error()
 	}
-	ingestion := sumIngestion(responses)
+	ingestion := distributor.SumIngestion(responses)
 	status["ingestion"] = ingestion
-	if len(ingestion.otlpRejections) > 0 {
-		status["otlpRejections"] = ingestion.otlpRejections
+	if len(ingestion.OTLPRejections) > 0 {
+		status["otlpRejections"] = ingestion.OTLPRejections
 	}
 
 	// Like the doctor's, these queries must not make a metric seem to be in use.
@@ -179,46 +180,6 @@ func (s *server) ingestionStatuses(ctx context.Context, tenant string) ([]*clust
 		return nil, nil
 	}
 	return []*clusterpb.IngestionStatusResponse{s.distributor.IngestionStatus(tenant)}, nil
-}
-
-type ingestionStatus struct {
-	SamplesPerSecond float64          `json:"samplesPerSecond"`
-	Rejected         []rejectedStatus `json:"rejected"` // Sorted by reason.
-
-	otlpRejections []string
-}
-
-type rejectedStatus struct {
-	Reason  string `json:"reason"`
-	Samples int64  `json:"samples"`
-	Example string `json:"example"`
-}
-
-// sumIngestion adds up the responses of distributors, and keeps the latest example of each reason.
-func sumIngestion(responses []*clusterpb.IngestionStatusResponse) ingestionStatus {
-	total := ingestionStatus{Rejected: []rejectedStatus{}}
-	var rejected []*clusterpb.RejectedSamples
-	for _, r := range responses {
-		total.SamplesPerSecond += r.SamplesPerSecond
-		total.otlpRejections = append(total.otlpRejections, r.OtlpRejections...)
-		rejected = append(rejected, r.Rejected...)
-	}
-	slices.Sort(total.otlpRejections)
-	total.otlpRejections = slices.Compact(total.otlpRejections)
-
-	// Sorting brings the entries of a reason together, with the latest example last.
-	slices.SortFunc(rejected, func(a, b *clusterpb.RejectedSamples) int {
-		return cmp.Or(cmp.Compare(a.Reason, b.Reason), cmp.Compare(a.LastRejected, b.LastRejected))
-	})
-	for i, r := range rejected {
-		if i == 0 || r.Reason != rejected[i-1].Reason {
-			total.Rejected = append(total.Rejected, rejectedStatus{Reason: r.Reason})
-		}
-		sum := &total.Rejected[len(total.Rejected)-1]
-		sum.Samples += r.Samples
-		sum.Example = cmp.Or(r.Example, sum.Example)
-	}
-	return total
 }
 
 // resolutionStatus sums up the blocks of one resolution. Times are Unix seconds.

@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/distributor"
 	"github.com/varvedb/varve/pkg/remotewrite"
 )
 
@@ -82,7 +83,7 @@ func TestIngestionStatusSumsDistributors(t *testing.T) {
 		require.NotContains(c, body, "ingestionError")
 		require.Regexp(c, `"rejected":\[{"reason":"too_far_in_future","samples":42,"example":"series [^ ]*early`, body)
 		var response struct {
-			Data struct{ Ingestion ingestionStatus }
+			Data struct{ Ingestion distributor.Ingestion }
 		}
 		require.NoError(c, json.Unmarshal([]byte(body), &response))
 		// Each of the two distributors has accepted 21 samples, and the rate is averaged over a minute.

@@ -8,9 +8,12 @@ import (
 	"encoding/hex"
 	"errors"
 	"fmt"
+	"io/fs"
+	"os"
 	"slices"
 	"strings"
 	"time"
+	"unicode/utf8"
 
 	"github.com/prometheus/prometheus/model/labels"
 	"go.yaml.in/yaml/v3"
@@ -162,6 +165,36 @@ type certificateGrant struct {
 func ValidateCredentials(content []byte) error {
 	_, err := parseCredentials(content)
 	return err
+}
+
+// AppendCredential extends a credentials file with a single write, which preserves its comments, owner and mode, and is
+// safe for concurrent use. It leaves the file unchanged if the result would be invalid.
+func AppendCredential(path string, c Credential) error {
+	// The file is a top-level YAML list, so appending a list of one element extends it.
+	entry, err := yaml.Marshal([]Credential{c})
+	if err != nil {
+		return err
+	}
+	content, err := os.ReadFile(path)
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	if !utf8.Valid(content) { // The entry would have another encoding than the rest.
+		return errors.New("save the file as UTF-8 first")
+	}
+	if len(content) > 0 && content[len(content)-1] != '\n' {
+		entry = append([]byte("\n"), entry...)
+	}
+	if err := ValidateCredentials(append(content, entry...)); err != nil {
+		return err
+	}
+
+	f, err := os.OpenFile(path, os.O_WRONLY|os.O_APPEND|os.O_CREATE, 0o644) // Hashes of random tokens are not secret.
+	if err != nil {
+		return err
+	}
+	_, err = f.Write(entry)
+	return errors.Join(err, f.Sync(), f.Close())
 }
 
 func parseCredentials(content []byte) (*credentials, error) {

@@ -3,12 +3,7 @@ package client
 import (
 	"errors"
 	"fmt"
-	"io/fs"
-	"os"
 	"time"
-	"unicode/utf8"
-
-	"go.yaml.in/yaml/v3"
 
 	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/pkg/auth"
@@ -53,39 +48,9 @@ func (c *tokenCreateCmd) Run(e cli.Env) error {
 
 	token, hash := auth.NewToken()
 	credential.TokenSHA256 = hash
-	if err := appendCredential(c.File, credential); err != nil {
+	if err := auth.AppendCredential(c.File, credential); err != nil {
 		return fmt.Errorf("add credential to %s: %w", c.File, err)
 	}
 	_, err := fmt.Fprintln(e.Stdout, token)
 	return err
-}
-
-// appendCredential extends the file with a single write, which preserves its comments, owner and mode, and is safe for
-// concurrent use. It leaves the file unchanged if the result would be invalid.
-func appendCredential(path string, c auth.Credential) error {
-	// The file is a top-level YAML list, so appending a list of one element extends it.
-	entry, err := yaml.Marshal([]auth.Credential{c})
-	if err != nil {
-		return err
-	}
-	content, err := os.ReadFile(path)
-	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return err
-	}
-	if !utf8.Valid(content) { // The entry would have another encoding than the rest.
-		return errors.New("save the file as UTF-8 first")
-	}
-	if len(content) > 0 && content[len(content)-1] != '\n' {
-		entry = append([]byte("\n"), entry...)
-	}
-	if err := auth.ValidateCredentials(append(content, entry...)); err != nil {
-		return err
-	}
-
-	f, err := os.OpenFile(path, os.O_WRONLY|os.O_APPEND|os.O_CREATE, 0o644) // Hashes of random tokens are not secret.
-	if err != nil {
-		return err
-	}
-	_, err = f.Write(entry)
-	return errors.Join(err, f.Sync(), f.Close())
 }
