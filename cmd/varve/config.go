@@ -93,8 +93,8 @@ func (f *serveCmd) validateComponents(ctx context.Context, warnings io.Writer) e
 		}
 	}
 	check("web.listen-address", f.Web.ListenAddress, validateAddress)
-	check("auth.credentials-file", f.Auth.CredentialsFile, validateCredentialsFile)
-	check("capacity.prices-file", f.Capacity.PricesFile, f.validatePricesFile)
+	check("auth.credentials-file", f.Auth.CredentialsFile, validateFile(auth.ValidateCredentials))
+	check("capacity.prices-file", f.Capacity.PricesFile, validateFile(f.validatePrices))
 	check("rules.dir", f.Rules.Dir, func(dir string) error { return f.validateRulesDir(dir, warnings) })
 	check("objstore.config-file", f.ObjstoreConfigFile, func(string) error { return f.CheckBucket(ctx) })
 	if f.clustered() {
@@ -106,12 +106,15 @@ func (f *serveCmd) validateComponents(ctx context.Context, warnings io.Writer) e
 	return errors.Join(errs...)
 }
 
-func validateCredentialsFile(path string) error {
-	content, err := os.ReadFile(path)
-	if err != nil {
-		return err
+// validateFile turns a check of a file's content into one of its path.
+func validateFile(validate func(content []byte) error) func(path string) error {
+	return func(path string) error {
+		content, err := os.ReadFile(path)
+		if err != nil {
+			return err
+		}
+		return validate(content)
 	}
-	return auth.ValidateCredentials(content)
 }
 
 func validateAddress(address string) error {

@@ -1,7 +1,6 @@
 package main
 
 import (
-	"os"
 	"time"
 
 	"github.com/varvedb/varve/gpu/capacity/billing"
@@ -31,12 +30,8 @@ func (f *serveCmd) parsePrices(content []byte) (billing.Prices, error) {
 	return billing.ParsePriceFile(content, location)
 }
 
-func (f *serveCmd) validatePricesFile(path string) error {
-	content, err := os.ReadFile(path)
-	if err != nil {
-		return err
-	}
-	_, err = f.parsePrices(content)
+func (f *serveCmd) validatePrices(content []byte) error {
+	_, err := f.parsePrices(content)
 	return err
 }
 

@@ -1,7 +1,6 @@
 package main
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -43,7 +42,7 @@ func (s *server) makeBucketReadOnly(ctx context.Context) error {
 	}
 	if len(tenants) == 0 {
 		return fmt.Errorf("--read-only: bucket %s has nothing under %s/; check --objstore.config-file",
-			cmp.Or(s.bucket.LocalDir, s.bucket.Location), block.RootPrefix)
+			s.bucket.Where(), block.RootPrefix)
 	}
 	return nil
 }

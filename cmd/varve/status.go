@@ -16,7 +16,6 @@ import (
 	"github.com/varvedb/varve/pkg/httpapi"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/proto/clusterpb"
-	"github.com/varvedb/varve/querier"
 )
 
 // serveSession tells a client what its credential allows, and what this process serves.
@@ -77,9 +76,7 @@ func (s *server) serveTenantStatus(w http.ResponseWriter, r *http.Request) {
 		status["otlpRejections"] = ingestion.OTLPRejections
 	}
 
-	// Like the doctor's, these queries must not make a metric seem to be in use.
-	unrecordedCtx := querier.WithRequestOptions(r.Context(), querier.RequestOptions{Unrecorded: true})
-	problems, err := s.ruler.Model.SenderProblems(unrecordedCtx, name, s.ruler.Survey)
+	problems, err := s.ruler.Model.SenderProblems(r.Context(), name, s.ruler.Survey)
 	if len(problems) > 0 {
 		status["senderProblems"] = problems
 	}

@@ -7,6 +7,7 @@
 package bucket
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"net/http"
@@ -37,6 +38,9 @@ type Client struct {
 	probed  *probedBucket
 	watched *watchedBucket
 }
+
+// Where tells a user where the bucket is: its directory, or else its Location.
+func (c *Client) Where() string { return cmp.Or(c.LocalDir, c.Location) }
 
 // OpenDir opens a local directory as a bucket, creating it if necessary.
 func OpenDir(dir string) (*Client, error) {

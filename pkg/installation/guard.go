@@ -43,8 +43,7 @@ func NewGuard(cfg Config, bkt *bucket.Client) (*Guard, error) {
 
 // facts gathers the inputs of a decision, given the bucket's record. The caller must hold g.mu.
 func (g *Guard) facts(r Record, peers Peers) facts {
-	location := cmp.Or(g.bucket.LocalDir, g.bucket.Location)
-	return facts{Config: g.cfg, location: location, disk: g.disk, bucket: r, peers: peers}
+	return facts{Config: g.cfg, location: g.bucket.Where(), disk: g.disk, bucket: r, peers: peers}
 }
 
 // Compare is what commands use instead of Admit. It fails if the data directory has an ID that the bucket does not

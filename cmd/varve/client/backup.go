@@ -1,7 +1,6 @@
 package client
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"math"
@@ -85,7 +84,7 @@ func (e *bucketEnv) existingTenants(name string) ([]string, error) {
 		return nil, err
 	case len(tenants) == 0:
 		return nil, series.Errorf(series.Invalid, "%s has nothing under %s/: check the location, or wait for an upload",
-			cmp.Or(e.bucket.LocalDir, e.bucket.Location), block.RootPrefix)
+			e.bucket.Where(), block.RootPrefix)
 	case name != allTenants && !slices.Contains(tenants, name):
 		return nil, series.Errorf(series.Invalid,
 			`tenant %s has no blocks; run "varve bucket ls" to list tenants`, name)
@@ -197,11 +196,7 @@ func (c *bucketBackupCmd) claimDestination(e *bucketEnv) (*bucket.Client, error)
 		}
 	}
 
-	dst, err := openLocation(e.Env, c.Dest, createIfMissing)
-	if err != nil {
-		return nil, err
-	}
-	backups, err := openBackups(e.Env, dst)
+	dst, backups, err := openBackups(e.Env, c.Dest, createIfMissing)
 	if err != nil {
 		return nil, err
 	}
@@ -211,19 +206,22 @@ func (c *bucketBackupCmd) claimDestination(e *bucketEnv) (*bucket.Client, error)
 	return dst, dst.CheckCommits(e.Ctx)
 }
 
-// openBackups opens the backups in bkt. Its messages name the location, so that nobody applies their advice to the live
-// bucket.
-func openBackups(e cli.Env, bkt *bucket.Client) (*backup.Destination, error) {
-	location := cmp.Or(bkt.LocalDir, bkt.Location)
+// openBackups is like openLocation, and also opens the backups there. Its messages name the location, so that nobody
+// applies their advice to the live bucket.
+func openBackups(e cli.Env, name string, create bool) (*bucket.Client, *backup.Destination, error) {
+	bkt, err := openLocation(e, name, create)
+	if err != nil {
+		return nil, nil, err
+	}
 	backups, err := backup.OpenDestination(e.Ctx, bkt)
 	if err != nil {
-		return nil, fmt.Errorf("backup in %s: %w", location, err)
+		return nil, nil, fmt.Errorf("backup in %s: %w", bkt.Where(), err)
 	}
 	if backups.LacksInstallation() {
 		fmt.Fprintf(e.Stderr, "warning: %s has lost %s, which says whose backups these are; "+
-			"\"varve bucket backup\" writes it again\n", location, installation.Object)
+			"\"varve bucket backup\" writes it again\n", bkt.Where(), installation.Object)
 	}
-	return backups, nil
+	return bkt, backups, nil
 }
 
 // warnOfRoot warns that the server may be unable to use files that root has restored. CheckUser cannot catch this on a
@@ -273,7 +271,7 @@ func listBackups(e cli.Env, src *bucket.Client) ([]int, error) {
 		return nil, err
 	}
 	if len(numbers) == 0 {
-		return nil, series.Errorf(series.Invalid, "%s has no finished backup", cmp.Or(src.LocalDir, src.Location))
+		return nil, series.Errorf(series.Invalid, "%s has no finished backup", src.Where())
 	}
 	return numbers, nil
 }
@@ -294,17 +292,13 @@ type bucketRestoreCmd struct {
 }
 
 func (c *bucketRestoreCmd) Run(e cli.Env, parent *bucketCmd) error {
-	src, err := openLocation(e, c.Source, mustExist)
-	if err != nil {
-		return err
-	}
-	backups, err := openBackups(e, src)
+	src, backups, err := openBackups(e, c.Source, mustExist)
 	if err != nil {
 		return err
 	}
 	s, err := c.selectBackup(e, src, backups)
 	if err != nil {
-		return fmt.Errorf("backup in %s: %w", cmp.Or(src.LocalDir, src.Location), err)
+		return fmt.Errorf("backup in %s: %w", src.Where(), err)
 	}
 
 	if !c.DryRun {
@@ -412,8 +406,7 @@ func (c *bucketRestoreCmd) summarize(changes []backup.Change, dst *bucket.Client
 	if c.DryRun {
 		return "dry run: nothing was changed"
 	}
-	location := cmp.Or(dst.LocalDir, dst.Location)
-	return fmt.Sprintf("restored into %s; running servers apply changes within two minutes", location)
+	return fmt.Sprintf("restored into %s; running servers apply changes within two minutes", dst.Where())
 }
 
 type bucketRebuildCmd struct {

@@ -130,6 +130,12 @@ func (e *bucketEnv) showProgress(done, total int, unit string) {
 	e.progress.Show(fmt.Sprintf("%d of %d %s%s", done, total, unit, e.progress.ETA(int64(done), int64(total))))
 }
 
+// notef prints a line to standard error, where it must not run into the line of progress.
+func (e *bucketEnv) notef(format string, args ...any) {
+	e.progress.End()
+	fmt.Fprintf(e.Stderr, format+"\n", args...)
+}
+
 func printRows[R any](e *bucketEnv, rows []R) error {
 	e.progress.End()
 	return cliutil.List(e.Stdout, e.flags.wantsJSON(), rows)
@@ -202,8 +208,7 @@ func (c *bucketInspectCmd) inspect(e *bucketEnv) error {
 	}
 
 	if len(rows) == 0 {
-		e.progress.End()
-		fmt.Fprintf(e.Stderr, "no matching data at resolution %s; run \"varve bucket ls\" to list blocks\n", c.Resolution)
+		e.notef("no matching data at resolution %s; run \"varve bucket ls\" to list blocks", c.Resolution)
 	}
 	if c.Resolution == inventory.Raw {
 		return printRows(e, rows)
@@ -266,13 +271,12 @@ func (c *bucketRetentionCmd) preview(e *bucketEnv) error {
 		rows = append(rows, expired...)
 	}
 
-	e.progress.End()
 	for _, name := range slices.Sorted(maps.Keys(configured.Tenants)) {
 		if c.Tenant == "" && !slices.Contains(tenants, name) {
-			fmt.Fprintf(e.Stderr, "warning: the limits file refers to tenant %s, which has no blocks\n", name)
+			e.notef("warning: the limits file refers to tenant %s, which has no blocks", name)
 		}
 	}
-	fmt.Fprintln(e.Stderr, "preview only: nothing was deleted")
+	e.notef("preview only: nothing was deleted")
 	if len(rows) == 0 && !e.flags.wantsJSON() {
 		_, err := fmt.Fprintf(e.Stdout, "no data has expired under %s\n", cliutil.Plural(numRules, "rule"))
 		return err
@@ -294,9 +298,7 @@ func (e *bucketEnv) recordedRules(name string) (retention.Rules, error) {
 		return nil, fmt.Errorf("read recorded retention rules of tenant %s: %w", name, err)
 	}
 	if len(rules) > 0 {
-		e.progress.End()
-		fmt.Fprintf(e.Stderr, "tenant %s: using the rules recorded in the bucket: %s\n",
-			name, strings.Join(rules.Strings(), "; "))
+		e.notef("tenant %s: using the rules recorded in the bucket: %s", name, strings.Join(rules.Strings(), "; "))
 	}
 	return rules, nil
 }
@@ -316,14 +318,12 @@ func (e *bucketEnv) expired(name string, rules retention.Rules) ([]inventory.Exp
 	}
 
 	for _, u := range rules.Unevaluable(inv.LiveBlocks()) {
-		e.progress.End()
-		fmt.Fprintf(e.Stderr, "warning: tenant %s: %s; series that it might match do not expire there\n", name, u)
+		e.notef("warning: tenant %s: %s; series that it might match do not expire there", name, u)
 	}
 	rows, keptDays, err := inv.Expired(e.Ctx, e.reader, rules, e.flags.ReplicaLabelsOf(name), e.flags.UndoWindow, e.Now())
 	if keptDays > 0 {
-		e.progress.End()
-		fmt.Fprintf(e.Stderr, "tenant %s: raw samples of %s stay until the downsampled period ends, because aggregates "+
-			"would be larger; a rule without \"downsampled\" deletes them on time\n", name, cliutil.Plural(keptDays, "day"))
+		e.notef("tenant %s: raw samples of %s stay until the downsampled period ends, because aggregates "+
+			"would be larger; a rule without \"downsampled\" deletes them on time", name, cliutil.Plural(keptDays, "day"))
 	}
 	return rows, err
 }

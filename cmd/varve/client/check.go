@@ -1,7 +1,6 @@
 package client
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 
@@ -54,7 +53,7 @@ func (*bucketCheckCmd) Run(e cli.Env, parent *bucketCmd) error {
 	if err := errors.Join(failure, cliutil.List(e.Stdout, parent.wantsJSON(), rows)); err != nil {
 		return err
 	}
-	fmt.Fprintf(e.Stderr, "%s has passed all checks\n", cmp.Or(bkt.LocalDir, bkt.Location))
+	fmt.Fprintf(e.Stderr, "%s has passed all checks\n", bkt.Where())
 	if parent.ObjstoreConfigFile == "" {
 		fmt.Fprintln(e.Stderr, "that is the file system of the default bucket; for another, set --objstore.config-file")
 	}

@@ -22,11 +22,8 @@ func (c *bucketVerifyCmd) Run(e cli.Env, parent *bucketCmd) error {
 	if c.Backup == "" {
 		return parent.run(e, c.verify)
 	}
-	bkt, err := openLocation(e, c.Backup, mustExist)
+	bkt, _, err := openBackups(e, c.Backup, mustExist)
 	if err != nil {
-		return err
-	}
-	if _, err := openBackups(e, bkt); err != nil { // Called only for its checks of the location.
 		return err
 	}
 	return parent.runOn(e, bkt, func(e *bucketEnv) error {
@@ -63,10 +60,9 @@ func (c *bucketVerifyCmd) verify(e *bucketEnv) error {
 		}
 	}
 
-	e.progress.End()
-	fmt.Fprintf(e.Stderr, "checked %s, %s\n", cliutil.Plural(verifier.Blocks, "block"), cliutil.Bytes(verifier.Bytes))
+	e.notef("checked %s, %s", cliutil.Plural(verifier.Blocks, "block"), cliutil.Bytes(verifier.Bytes))
 	if mayMissRollback {
-		fmt.Fprintln(e.Stderr, "to also detect a rollback of the whole bucket, pass the --storage.path of a server")
+		e.notef("to also detect a rollback of the whole bucket, pass the --storage.path of a server")
 	}
 	if len(rows) > 0 || e.flags.wantsJSON() {
 		if err := printRows(e, rows); err != nil {
@@ -106,9 +102,8 @@ func (c *bucketVerifyCmd) verifyTenant(
 // unknownBlocks returns the blocks with samples that the catalog lacks, and mentions other manifests without a commit.
 func (e *bucketEnv) unknownBlocks(name string) (rows []inventory.Corruption, _ error) {
 	u, err := backup.FindAbandoned(e.Ctx, e.catalog, name)
-	e.progress.End()
 	for _, manifest := range u.Manifests {
-		fmt.Fprintf(e.Stderr, "warning: %s is not in the catalog, so queries ignore it\n", manifest)
+		e.notef("warning: %s is not in the catalog, so queries ignore it", manifest)
 	}
 	for _, m := range u.Adoptable { // Complete blocks whose manifests list data that the live blocks lack.
 		isDerived := !m.IsRaw() || m.OnlyReplacements // Aggregates, or only recomputed results of rules.
