@@ -15,26 +15,31 @@ type billingCmd struct {
 
 type monthFlags struct {
 	Month string `arg:"" help:"The month, such as 2026-11."`
-	Force bool   `help:"Go ahead although allocated time has no owner, or parts of the month's ledger were deleted, have expired or are still being computed."`
 
 	serverFlags
 }
 
-type billingCloseCmd struct{ monthFlags }
-
-func (c *billingCloseCmd) Run(e cli.Env) error {
-	return c.change(e, "close", "Closed %s. For its bill, run varve capacity --range=%[1]s.\n")
+type billingCloseCmd struct {
+	Force bool `help:"Go ahead although allocated time has no owner, or parts of the month's ledger were deleted, have expired or are still being computed."`
+	monthFlags
 }
 
-type billingReopenCmd struct{ monthFlags }
+func (c *billingCloseCmd) Run(e cli.Env) error {
+	return c.change(e, "close", c.Force, "Closed %s. For its bill, run varve capacity --range=%[1]s.\n")
+}
+
+type billingReopenCmd struct {
+	Force bool `help:"Go ahead although parts of the ledger that were billed in the month were deleted or have expired, so that a new statement would lack them."`
+	monthFlags
+}
 
 func (c *billingReopenCmd) Run(e cli.Env) error {
-	return c.change(e, "reopen", "Reopened %s. It follows the ledger and the prices again.\n")
+	return c.change(e, "reopen", c.Force, "Reopened %s. It follows the ledger and the prices again.\n")
 }
 
 // change asks the server to close or reopen the month. outcome is the format of the message, and takes the month.
-func (f *monthFlags) change(e cli.Env, action, outcome string) error {
-	params := url.Values{"month": {f.Month}, "force": {strconv.FormatBool(f.Force)}}
+func (f *monthFlags) change(e cli.Env, action string, force bool, outcome string) error {
+	params := url.Values{"month": {f.Month}, "force": {strconv.FormatBool(force)}}
 	response, err := decode[struct{ Notes []string }](f.call(e.Ctx, "admin/billing/"+action, params, nil, nil))
 	if err != nil {
 		return err
