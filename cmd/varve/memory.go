@@ -4,6 +4,7 @@ import (
 	"github.com/alecthomas/units"
 
 	"github.com/varvedb/varve/cluster/gossip"
+	"github.com/varvedb/varve/pkg/budget"
 )
 
 // minMemoryLimit is the smallest --memory.limit that leaves space for a TSDB head.
@@ -27,7 +28,7 @@ type memoryShares struct {
 func divideMemory(limit int64, roles gossip.Role) memoryShares {
 	shares := memoryShares{
 		queries:       limit / 2,
-		bodies:        max(limit/32, maxBodyMemory),
+		bodies:        max(limit/32, budget.MaxBufferedMemory),
 		connections:   limit / 16,
 		ruleGroups:    limit / 4, // One tenant can upload a quarter of this.
 		manifestCache: limit / 16,

@@ -58,9 +58,9 @@ func newRouteTable(readOnly bool, bodies *budget.Pool) *routeTable {
 	}
 }
 
-// add adds routes whose request bodies are limited and reserved by bufferBody.
+// add adds routes whose request bodies are limited and reserved by budget.Pool.BufferBody.
 func (t *routeTable) add(policy auth.Policy, h http.HandlerFunc, patterns ...string) {
-	t.addUnbuffered(policy, bufferBody(t.bodies, h), patterns...)
+	t.addUnbuffered(policy, t.bodies.BufferBody(h), patterns...)
 }
 
 // addUnbuffered is for handlers that limit and reserve a body themselves, as those of writes and queries do, or that
