@@ -15,29 +15,21 @@ import (
 // refreshTimeout is short, because many requests must succeed while the bucket hangs. The sync goes on afterward.
 const refreshTimeout = 250 * time.Millisecond
 
-// closeToDeleted makes the routes reject deleted tenants. The routes that manage a deletion stay open to a credential
-// for all tenants only, so that a tenant cannot reverse its own offboarding. The distributor checks writes itself.
-func (s *server) closeToDeleted(routes []route) []route {
+// rejectDeleted makes a route reject deleted tenants. The routes that manage a deletion stay open to a credential for
+// all tenants only, so that a tenant cannot reverse its own offboarding. The distributor checks writes itself.
+func (s *server) rejectDeleted(route route) http.Handler {
 	// Only queriers and rulers have a bucket store. The other roles serve nothing of a tenant but writes.
 	if s.bucketStore == nil {
-		return routes
+		return route.handler
 	}
-	for i, route := range routes {
-		// server.routes mounts most endpoints under /prometheus too. The last element of the path matches both.
-		endpoint := path.Base(route.pattern)
-		showsDeletion := endpoint == "log" || endpoint == "tenant" // admin/log and status/tenant.
-		if route.policy.Scope == auth.Write || showsDeletion {
-			continue
-		}
-		managesDeletion := endpoint == "undo" || endpoint == "erase" || endpoint == "delete_tenant"
-		routes[i].handler = s.rejectDeleted(route, managesDeletion)
+	// server.routes mounts most endpoints under /prometheus too. The last element of the path matches both.
+	endpoint := path.Base(route.pattern)
+	showsDeletion := endpoint == "log" || endpoint == "tenant" // admin/log and status/tenant.
+	if route.policy.Scope == auth.Write || showsDeletion {
+		return route.handler
 	}
-	return routes
-}
-
-// rejectDeleted wraps the handler of one route for closeToDeleted.
-func (s *server) rejectDeleted(route route, managesDeletion bool) http.HandlerFunc {
-	return func(w http.ResponseWriter, r *http.Request) {
+	managesDeletion := endpoint == "undo" || endpoint == "erase" || endpoint == "delete_tenant"
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		exempt := managesDeletion && auth.FromContext(r.Context()).HasTenant(auth.AnyTenant)
 		if route.policy.IsAdministrative(r) {
 			s.readCatalogs(r.Context())
@@ -47,7 +39,7 @@ func (s *server) rejectDeleted(route route, managesDeletion bool) http.HandlerFu
 			return
 		}
 		route.handler.ServeHTTP(w, r)
-	}
+	})
 }
 
 // readCatalogs brings the catalogs of a request's tenants up to date. A commit checks for a deletion itself (see

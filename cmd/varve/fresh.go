@@ -32,17 +32,14 @@ func (s *server) awaitFresh(ctx context.Context, tenants ...string) error {
 }
 
 // requireFresh applies awaitFresh to the tenants of each request. Those for the whole server have none.
-func (s *server) requireFresh(routes []route) []route {
-	for i, route := range routes {
-		routes[i].handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			if err := s.awaitFresh(r.Context(), tenant.AllFromContext(r.Context())...); err != nil {
-				httpapi.WriteFailure(w, httpapi.Unavailable, err.Error())
-				return
-			}
-			route.handler.ServeHTTP(w, r)
-		})
-	}
-	return routes
+func (s *server) requireFresh(h http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if err := s.awaitFresh(r.Context(), tenant.AllFromContext(r.Context())...); err != nil {
+			httpapi.WriteFailure(w, httpapi.Unavailable, err.Error())
+			return
+		}
+		h.ServeHTTP(w, r)
+	})
 }
 
 func (s *server) evaluateRule(ctx context.Context, query rules.Query) (promql.Matrix, error) {

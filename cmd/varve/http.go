@@ -5,12 +5,11 @@ import (
 	"encoding/json"
 	"fmt"
 	"log/slog"
-	"math"
 	"net"
 	"net/http"
-	"syscall"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
 	"github.com/varvedb/varve/pkg/auth"
@@ -18,15 +17,18 @@ import (
 	"github.com/varvedb/varve/web"
 )
 
-// authConfig returns the guard's configuration. Without any flags, it allows everything, which requires loopback.
-func (f *serveCmd) authConfig() (auth.Config, error) {
-	c := auth.Config{AnonymousScopes: f.Auth.AnonymousScopes, Origins: f.Web.CORSOrigins, Now: f.now}
+// newGuard returns a guard that has no credentials yet. Without any flags, it allows everything, which requires
+// loopback. audit and reg may be nil.
+func (f *serveCmd) newGuard(audit *slog.Logger, reg prometheus.Registerer) (*auth.Guard, error) {
+	c := auth.Config{
+		AnonymousScopes: f.Auth.AnonymousScopes, Origins: f.Web.CORSOrigins, Now: f.now, Logger: audit, Registerer: reg,
+	}
 	if !f.Tenant.Required {
 		c.DefaultTenant = f.Tenant.Default
 	}
 	if f.Auth.CredentialsFile == "" && len(c.AnonymousScopes) == 0 {
 		if host, _, err := net.SplitHostPort(f.Web.ListenAddress); err == nil && !auth.IsLoopback(host) {
-			return c, fmt.Errorf("--web.listen-address=%s is not a loopback address, so Varve must know whom to admit: "+
+			return nil, fmt.Errorf("--web.listen-address=%s is not a loopback address, so Varve must know whom to admit: "+
 				`set --auth.credentials-file (see "varve token create --help"), or, if a gateway or firewall keeps others `+
 				"out, set --auth.anonymous-scopes=read,write,metrics", f.Web.ListenAddress)
 		}
@@ -34,7 +36,7 @@ func (f *serveCmd) authConfig() (auth.Config, error) {
 		// Guard against DNS rebinding, by which a web page could reach a server on loopback.
 		c.LocalOnly = true
 	}
-	return c, nil
+	return auth.NewGuard(c)
 }
 
 // webTLS returns the TLS configuration of the HTTP port, or nil. log, which may be nil, receives reload events.
@@ -61,32 +63,22 @@ func (f *serveCmd) webLinks() ([]web.Link, error) {
 
 // validateWeb checks the flags and files of the HTTP port.
 func (f *serveCmd) validateWeb() error {
-	cfg, err := f.authConfig()
-	if err != nil {
-		return err
-	}
-	if _, err := auth.NewGuard(cfg); err != nil {
+	if _, err := f.newGuard(nil, nil); err != nil {
 		return err
 	}
 	if _, err := f.webLinks(); err != nil {
 		return err
 	}
-	_, err = f.webTLS(nil)
+	_, err := f.webTLS(nil)
 	return err
 }
 
 // listen loads the credentials and opens the HTTP port.
-func (s *server) listen() error {
-	cfg, err := s.flags.authConfig()
-	if err != nil {
+func (s *server) listen() (err error) {
+	if s.guard, err = s.flags.newGuard(s.log.With("component", "audit"), s.registry); err != nil {
 		return err
 	}
 	if s.links, err = s.flags.webLinks(); err != nil {
-		return err
-	}
-	cfg.Logger = s.log.With("component", "audit")
-	cfg.Registerer = s.registry
-	if s.guard, err = auth.NewGuard(cfg); err != nil {
 		return err
 	}
 	if err := s.reloader.Watch("credentials", s.flags.Auth.CredentialsFile, s.guard.Load); err != nil {
@@ -101,37 +93,27 @@ func (s *server) listen() error {
 		return fmt.Errorf("listen on --web.listen-address: %w", err)
 	}
 	if host, _, _ := net.SplitHostPort(s.flags.Web.ListenAddress); !auth.IsLoopback(host) {
-		if len(cfg.AnonymousScopes) > 0 {
-			s.log.Warn("anyone who can reach the HTTP port has these scopes on all tenants", "scopes", cfg.AnonymousScopes)
+		if scopes := s.flags.Auth.AnonymousScopes; len(scopes) > 0 {
+			s.log.Warn("anyone who can reach the HTTP port has these scopes on all tenants", "scopes", scopes)
 		}
 		if s.flags.Auth.CredentialsFile != "" && tlsConfig == nil {
 			s.log.Warn("tokens are sent unencrypted unless a proxy adds TLS; set --web.tls.cert-file")
 		}
 	}
-	limit := transport.NewConnectionLimit(s.flags.memory.connections, maxConnections(), time.Now, s.registry)
+	limit := transport.NewConnectionLimit(s.flags.memory.connections, transport.MaxConnections(), time.Now, s.registry)
 	s.listener = limit.Listener(s.listener, tlsConfig)
 	return nil
 }
 
-// maxConnections leaves half of the process's file descriptors to its files and to the other members.
-func maxConnections() int64 {
-	files := syscall.Rlimit{Cur: math.MaxInt32}
-	_ = syscall.Getrlimit(syscall.RLIMIT_NOFILE, &files) // If that is unknown, only memory limits them.
-	return int64(min(files.Cur, math.MaxInt32) / 2)
-}
-
-// attributeConnections tells the limit on connections which credential a request has passed the guard with.
-func attributeConnections(routes []route) []route {
-	for i, route := range routes {
-		if route.policy.Public {
-			continue
-		}
-		routes[i].handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			transport.Authenticated(r.Context(), auth.FromContext(r.Context()).Name)
-			route.handler.ServeHTTP(w, r)
-		})
+// attributeConnection tells the limit on connections which credential a request has passed the guard with.
+func attributeConnection(policy auth.Policy, h http.Handler) http.Handler {
+	if policy.Public {
+		return h
 	}
-	return routes
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		transport.Authenticated(r.Context(), auth.FromContext(r.Context()).Name)
+		h.ServeHTTP(w, r)
+	})
 }
 
 func (f *serveCmd) webScheme() string {
@@ -142,7 +124,10 @@ func (f *serveCmd) webScheme() string {
 }
 
 func (s *server) newHTTPServer() *http.Server {
-	routes := attributeConnections(s.requireFresh(s.closeToDeleted(s.routes())))
+	routes := s.routes()
+	for i, r := range routes {
+		routes[i].handler = attributeConnection(r.policy, s.requireFresh(s.rejectDeleted(r)))
+	}
 	server := &http.Server{
 		Handler:           s.closeWhenStopping(newRouter(s.guard, routes)),
 		ReadHeaderTimeout: 10 * time.Second,

@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"slices"
 	"strconv"
+	"time"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
@@ -35,6 +36,17 @@ func (s *server) serveSession(w http.ResponseWriter, r *http.Request) {
 		"currency": s.flags.capacity.Currency, "scopes": p.Scopes, "links": s.links,
 		"alertmanager": len(s.flags.Alertmanager.URL) > 0,
 	})
+}
+
+// serveQueryLimits tells a client, such as the UI, how long the time range of its queries may be.
+func (s *server) serveQueryLimits(w http.ResponseWriter, r *http.Request) {
+	var lowest time.Duration // 0 stands for no limit.
+	for _, name := range tenant.AllFromContext(r.Context()) {
+		if limit := s.limits(name).MaxQueryLength; limit > 0 && (lowest == 0 || limit < lowest) {
+			lowest = limit
+		}
+	}
+	httpapi.WriteData(w, map[string]any{"maxQueryLength": lowest.Seconds()})
 }
 
 // serveTenantStatus reports a tenant's limits, its retention rules, what it has in the bucket, and the samples that

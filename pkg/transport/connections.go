@@ -5,10 +5,12 @@ import (
 	"context"
 	"crypto/tls"
 	"errors"
+	"math"
 	"net"
 	"net/http"
 	"slices"
 	"sync"
+	"syscall"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -58,6 +60,13 @@ func NewConnectionLimit(maxBytes, maxConns int64, now func() time.Time, reg prom
 		Help: "HTTP connections that were closed because all connections together exceeded their share of --memory.limit.",
 	})
 	return l
+}
+
+// MaxConnections leaves half of the process's file descriptors to its files and to the other members.
+func MaxConnections() int64 {
+	files := syscall.Rlimit{Cur: math.MaxInt32}
+	_ = syscall.Getrlimit(syscall.RLIMIT_NOFILE, &files) // If that is unknown, only memory limits them.
+	return int64(min(files.Cur, math.MaxInt32) / 2)
 }
 
 // Listener applies the limit to the connections of inner, and adds TLS unless tlsConfig is nil. The server must have
