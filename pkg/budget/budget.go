@@ -1,5 +1,5 @@
 // Package budget accounts for the memory of queries. Each query has a Budget, and all budgets draw from one Pool,
-// which tenants share fairly.
+// which tenants share fairly. The package also reads and tunes the runtime's use of memory.
 //
 // Code reserves memory before it allocates anything whose size depends on the query or the data, and releases it when
 // it drops the last reference. Whatever is still reserved is released at the end of the enclosing Scope, or else by

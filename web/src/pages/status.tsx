@@ -8,7 +8,7 @@ import { REPORTING } from "../lib/model";
 import { DAY, clock, formatDuration, parseTime, useNow } from "../lib/time";
 import { Cardinality } from "./cardinality";
 
-/** See cmd/varve/status.go. */
+/** See cmd/varve/status.go and distributor/status_sum.go. */
 interface TenantStatus {
   limits: Record<string, number>;
   retention: string[];
