@@ -11,7 +11,7 @@ import (
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// defaultLimits returns the limits that the flags give every tenant, except for retention.
+// defaultLimits returns the limits that the flags give every tenant.
 func (f *serveCmd) defaultLimits() tenant.Limits {
 	return tenant.Limits{
 		MaxSeries:            f.Limits.MaxGlobalSeriesPerTenant,
@@ -25,6 +25,7 @@ func (f *serveCmd) defaultLimits() tenant.Limits {
 		MaxRulesPerGroup:     f.Limits.MaxRulesPerGroup,
 		MinRuleInterval:      f.Limits.MinRuleInterval,
 		MaxAlerts:            f.Limits.MaxAlerts,
+		Retention:            f.Retention,
 	}
 }
 
@@ -34,9 +35,7 @@ func (s *server) initLimits() error {
 	s.currentLimits.Store(f.limits)
 	s.registry.MustRegister(limitsCollector{s})
 	return s.reloader.Watch("limits", f.LimitsFile, func(content []byte) error {
-		defaults := f.defaultLimits()
-		defaults.Retention = f.Retention
-		l, err := cli.ParseLimits(content, defaults, f.aliases, &f.DedupFlags)
+		l, err := cli.ParseLimits(content, f.defaultLimits(), f.aliases, &f.DedupFlags)
 		if err != nil {
 			return err
 		}

@@ -168,7 +168,7 @@ func (s *server) addQueryRoutes(t *routeTable) {
 	t.add(t.readTenant, reports.ServeHTTP, capacity.SuspectsPath) // A ranking of only some nodes would mislead.
 
 	api(t.readTenant, "status/tsdb/blocks", "status/usage")
-	t.add(t.readTenant, unrecorded(s.serveTenantStatus), "/api/v1/status/tenant") // Its queries are no use of a metric.
+	t.add(t.readTenant, unrecorded(s.serveTenantStatus), "/api/v1/status/tenant") // Its queries do not count as reads.
 	api(t.info, "status/buildinfo", "status/walreplay", "features", "openapi.yaml", "notifications",
 		"notifications/live", "scrape_pools", "scrape_pools/config", "targets", "targets/metadata",
 		"targets/relabel_steps")
