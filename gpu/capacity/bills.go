@@ -28,10 +28,11 @@ func (b builder) months() *Table {
 
 	measures := append(b.ifPriced(costOf("cost", "Cost", all), costOf("corrected", "Of which corrections", corrections)),
 		hoursOf("charged", "Charged", all))
-	t := table("months", "Teams by month", []string{"month", "status", "team"}, keys(all), measures, measures[0])
+	by := []string{"month", "status", "team"}
+	t := table("months", "Teams by month", by, keys(all), measures, measures[0])
 	slices.SortStableFunc(t.Rows, func(x, y []any) int { return strings.Compare(y[0].(string), x[0].(string)) })
 	t.Note = "A closed month never changes, and an open one still can. A partial one extends beyond this time range."
-	return t
+	return b.withPlacements(t, by, all)
 }
 
 func (b builder) corrections() *Table {
@@ -57,7 +58,11 @@ func (b builder) corrections() *Table {
 	t := table("corrections", "Billing corrections", by, keys(groups), measures, measures[0])
 	t.Note = "The ledger of these days has changed since they were closed. They keep their prices, and are billed in " +
 		"the given month."
-	return t
+	// What the operator pays is charged to no department.
+	maps.DeleteFunc(groups, func(_ string, seconds tally.Amounts) bool {
+		return !slices.Contains(tally.ChargedStates, seconds[0].Get("state"))
+	})
+	return b.withPlacements(t, by, groups)
 }
 
 // correctionsOf returns the measure of the billing corrections in what each row owes, if the range has any.

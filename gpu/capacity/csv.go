@@ -1,11 +1,10 @@
 package capacity
 
 import (
-	"cmp"
 	"io"
-	"math"
 	"slices"
 	"strconv"
+	"strings"
 
 	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/pkg/cliutil"
@@ -64,11 +63,11 @@ func (t *Table) roundedColumn(i int) []any {
 	// quantity.
 	case slices.Contains([]string{"costPerMillion", "ListCost", "ContractedCost"}, c.ID):
 		for k := range cells {
-			roundTogether(cells, []int{k}, millionths)
+			t.roundTogether(cells, []int{k}, millionths)
 		}
 	case c.Unit == unitCurrency || c.ID == "BilledCost" || c.ID == "EffectiveCost":
 		for _, rows := range t.rowsByBill() {
-			roundTogether(cells, rows, cents)
+			t.roundTogether(cells, rows, cents)
 		}
 	}
 	return cells
@@ -87,45 +86,45 @@ func (t *Table) rowsByBill() map[string][]int {
 	bills := map[string][]int{}
 	by := billColumns[t.ID]
 	for k, row := range t.Rows {
-		key := ""
+		key := t.keyOf(row, by)
 		if len(by) == 0 {
 			key = strconv.Itoa(k)
-		}
-		for i, c := range t.Columns {
-			if slices.Contains(by, c.ID) {
-				text, _ := row[i].(string)
-				key += text + tally.KeySeparator
-			}
 		}
 		bills[key] = append(bills[key], k)
 	}
 	return bills
 }
 
-// roundTogether rounds some of the cells so that they add up to their rounded sum. All are rounded down, and then those
-// with the largest remainders up. In cents, three thirds of 1.00 become 0.34, 0.33 and 0.33.
-func roundTogether(cells []any, rows []int, fractions float64) {
-	type part struct {
-		row              int
-		whole, remainder float64 // In fractions.
+// keyOf joins the texts in those of some columns that the table has, in the table's order.
+func (t *Table) keyOf(row []any, columns []string) string {
+	var texts []string
+	for i, c := range t.Columns {
+		if slices.Contains(columns, c.ID) {
+			text, _ := row[i].(string)
+			texts = append(texts, text)
+		}
 	}
-	var parts []part
-	var sum, roundedDown float64
+	return strings.Join(texts, tally.KeySeparator)
+}
+
+// roundTogether rounds the cells of some rows so that they add up to their rounded sum. In FOCUS, the sum is first
+// divided among departments and cost centers, as billing.BilledBy divides it.
+func (t *Table) roundTogether(cells []any, rows []int, fractions float64) {
+	var sum float64
+	partSums, partValues, partRows := map[string]float64{}, map[string][]float64{}, map[string][]int{}
 	for _, row := range rows {
 		if v, ok := cells[row].(float64); ok {
+			part := t.keyOf(t.Rows[row], focusPlacementColumns)
 			exact := v * fractions
-			whole := math.Floor(exact)
-			parts = append(parts, part{row, whole, exact - whole})
 			sum += exact
-			roundedDown += whole
+			partSums[part] += exact
+			partValues[part] = append(partValues[part], exact)
+			partRows[part] = append(partRows[part], row)
 		}
 	}
-	slices.SortStableFunc(parts, func(a, b part) int { return cmp.Compare(b.remainder, a.remainder) })
-	missing := int(math.Round(sum) - roundedDown)
-	for rank, p := range parts {
-		if rank < missing {
-			p.whole++
+	for part, total := range tally.DivideBill(sum, partSums) {
+		for i, whole := range tally.Apportion(partValues[part], total) {
+			cells[partRows[part][i]] = whole / fractions
 		}
-		cells[p.row] = p.whole / fractions
 	}
 }

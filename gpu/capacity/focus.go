@@ -28,6 +28,10 @@ const focusColumns = `BillingPeriodStart BillingPeriodEnd ChargePeriodStart Char
 	ChargeCategory ChargeClass ChargeFrequency ChargeDescription ServiceCategory ServiceName
 	x_Cluster x_Team x_Model x_State x_CorrectionCause`
 
+// focusPlacementColumns follow if teams can have departments. The specification puts custom columns last, so a column
+// Tags would move those above.
+var focusPlacementColumns = []string{"x_Department", "x_CostCenter"}
+
 var currencyCode = regexp.MustCompile(`^[A-Z]{3}$`)
 
 // focus returns a row for each day, cluster, team, model and state. The rows cover all of the ledger, and the rows
@@ -36,7 +40,11 @@ func (b builder) focus() (*Table, error) {
 	if !currencyCode.MatchString(b.Currency) {
 		return nil, fmt.Errorf("FOCUS needs a currency code such as USD, got %q", b.Currency)
 	}
-	t := table(focusTable, "FOCUS 1.2", strings.Fields(focusColumns), nil, nil, measure{})
+	columns := strings.Fields(focusColumns)
+	if b.IsOrganized() {
+		columns = append(columns, focusPlacementColumns...)
+	}
+	t := table(focusTable, "FOCUS 1.2", columns, nil, nil, measure{})
 	for _, c := range b.charges.All {
 		groups := c.Seconds.Groups("cluster", "team", "model", "state", billing.CauseLabel)
 		for _, key := range slices.Sorted(maps.Keys(groups)) {
@@ -49,19 +57,21 @@ func (b builder) focus() (*Table, error) {
 			x.Value = groups[key].Sum()
 			// A billing correction is a difference from what was billed. Omit the differences that are only rounding errors.
 			if !c.IsCorrection || math.Abs(x.Value) > billing.Tolerance {
-				t.Rows = append(t.Rows, b.focusRow(c, x))
+				t.Rows = append(t.Rows, b.focusRow(c, x)[:len(columns)])
 			}
 		}
 	}
 	return t, nil
 }
 
-// focusRow returns the cells in the order of focusColumns, line by line. x.value is in GPU-seconds.
+// focusRow returns the cells in the order of focusColumns and focusPlacementColumns, line by line. x.value is in
+// GPU-seconds.
 func (b builder) focusRow(c *billing.Charge, x tally.Amount) []any {
-	var payer, invoice, class string
+	var payer, department, costCenter, invoice, class string
 	// A team pays for busy, idle and stalled time. An empty payer means that the operator carries the cost.
 	if slices.Contains(tally.ChargedStates, x.Get("state")) {
 		payer = x.Get("team")
+		department, costCenter = x.Get(billing.DepartmentLabel), x.Get(billing.CostCenterLabel)
 	}
 	// number is the number of the month's statement, or 0 if the charge is not in any statement.
 	if c.Number > 0 {
@@ -87,6 +97,7 @@ func (b builder) focusRow(c *billing.Charge, x tally.Amount) []any {
 		b.Tenant, b.Tenant, payer, payer, b.operator, b.operator, b.operator,
 		"Usage", class, "Usage-Based", description, "Compute", "GPU",
 		x.Get("cluster"), x.Get("team"), x.Get("model"), x.Get("state"), x.Get(billing.CauseLabel),
+		department, costCenter,
 	}
 	for i := range row {
 		if row[i] == "" { // The format forbids empty strings.

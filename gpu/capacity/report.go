@@ -111,6 +111,7 @@ var byWorkload = []string{"cluster", "team", "workload"}
 // titles has the titles of labels and states that are not just their capitalized names.
 var titles = map[string]string{
 	"gpu": "GPU", "id": "ID", "uuid": "UUID", "part": "Part of incident", ledger.Idle: "Allocated but idle",
+	billing.CostCenterLabel: "Cost center",
 }
 
 func titleOf(name string) string { return cmp.Or(titles[name], strings.ToUpper(name[:1])+name[1:]) }
@@ -167,6 +168,7 @@ func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, erro
 		b.failureRates("models", "Failures by model", "model"),
 		b.failureRates("racks", "Failures by rack", "cluster", "rack"), b.clusters(), b.reconciliation(), b.periods(),
 	}
+	report.Tables = append(report.Tables, b.organizationTables()...)
 	report.blank(r.hiddenFigures(restriction))
 	report.Findings = b.findings(report)
 
@@ -197,6 +199,9 @@ type builder struct {
 func (b builder) only(tables []*Table) (*Table, error) {
 	if b.Table == focusTable {
 		return b.focus()
+	}
+	if !b.IsOrganized() && (b.Table == departmentsTable || b.Table == chargebackTable) {
+		return nil, fmt.Errorf("the table %s needs entries for this tenant in --capacity.organization-file", b.Table)
 	}
 	var ids []string
 	for _, t := range tables {
@@ -399,18 +404,19 @@ func allocated(seconds tally.Amounts, by []string) map[string]tally.Amounts {
 func (b builder) teams() *Table {
 	by := []string{"team"}
 	more := slices.Concat(b.efficiency(b.teamUsage, teamUsage, by...), b.energyMeasures(by), b.correctionsOf(by...))
-	t := b.owners("teams", ledger.TeamSeconds, by, allocated(b.data.teams, by), allocated(b.charges.Owed, by), more...)
+	owed := allocated(b.charges.Owed, by)
+	t := b.owners("teams", ledger.TeamSeconds, by, allocated(b.data.teams, by), owed, more...)
 	t.Note = "Teams pay for busy, idle and stalled time, and waste the last two. The operator carries blocked time."
 	if slices.ContainsFunc(t.Rows, func(row []any) bool { return row[0] == "" }) {
 		t.Note += " The row without a team has the time that no exporter attributes to one, and the energy of free GPUs."
 	}
-	return t
+	return b.withPlacements(t, by, owed)
 }
 
 func (b builder) users() *Table {
 	by := []string{"team", "user"}
 	used := allocated(b.data.users, by)
-	return b.owners("users", ledger.WorkloadSeconds, by, used, used)
+	return b.withPlacementsOfTeams(b.owners("users", ledger.WorkloadSeconds, by, used, used))
 }
 
 func (b builder) workloads() *Table {
@@ -419,7 +425,7 @@ func (b builder) workloads() *Table {
 	t := b.owners("workloads", ledger.WorkloadSeconds, byWorkload, used, used, efficiency...)
 	// Only the top workloads may have been read, so their number comes from a separate query.
 	t.TotalRows = int(b.workloadCount.Sum())
-	return t
+	return b.withPlacementsOfTeams(t)
 }
 
 func (b builder) clusters() *Table {
@@ -620,6 +626,7 @@ func (b builder) ledgerNotes() []string {
 	notes = append(notes, billing.DescribeDifferences(b.checks())...)
 	notes = append(notes, billing.DescribeUnowned(b.unowned, b.data.teams.Where("state", ledger.Busy))...)
 	notes = append(notes, b.PriceNotes(slices.Concat(b.data.teams, b.charges.Owed))...)
+	notes = append(notes, b.OrganizationNotes(b.charges)...)
 	notes = append(notes, b.StatementNotes(b.charges)...)
 	notes = append(notes, b.runTotals.notes...)
 	return append(notes, b.warnings...)

@@ -24,7 +24,8 @@ import (
 // If the ledger of a closed day changes afterward, the difference is a correction, which is billed in the next month
 // that is closed.
 
-// Charge holds the teams' GPU time during a span in which no price changes. Every bill is a sum of charges.
+// Charge holds the teams' GPU time during a span in which no price changes and no team moves. Every bill is a sum of
+// charges. The amounts have the labels DepartmentLabel and CostCenterLabel.
 type Charge struct {
 	tally.Span
 	Seconds tally.Amounts
@@ -46,7 +47,8 @@ type Charges struct {
 	Used     tally.Amounts // The range's own seconds, as they are known now.
 	Warnings []string      // The warnings of the queries.
 
-	lostDays []billedDay // The days of closed months that cannot be corrected.
+	lostDays []billedDay     // The days of closed months that cannot be corrected.
+	unlisted map[string]bool // The teams that the organization file lacks on any of their days.
 }
 
 // ReadCharges returns the charges of the range. With daily set, none is longer than a day. Whole days of closed months
@@ -55,7 +57,7 @@ type Charges struct {
 //
 // The charges tell which prices matter, so call ReadCharges before ReadPriced, CostQuery and DescribePrices.
 func (bk *Book) ReadCharges(ctx context.Context, query rules.QueryFunc, daily bool) (_ *Charges, err error) {
-	d := &Charges{}
+	d := &Charges{unlisted: map[string]bool{}}
 	var billed []tally.Span
 	// PerGPU means that the credential cannot read the sums by team, and so cannot read statements either.
 	if !bk.PerGPU {
@@ -64,8 +66,9 @@ func (bk *Book) ReadCharges(ctx context.Context, query rules.QueryFunc, daily bo
 		}
 	}
 
-	// Split the range so that each part has one set of prices and one month, and is either wholly billed or not at all.
-	bounds := append(bk.PriceChanges(), bk.Span().Starts("month")...)
+	// Split the range so that each part has one set of prices and placements and one month, and is either wholly billed
+	// or not at all.
+	bounds := slices.Concat(bk.PriceChanges(), bk.placementChanges(daily), bk.Span().Starts("month"))
 	if daily {
 		bounds = append(bounds, bk.Span().Starts("day")...)
 	}
@@ -89,6 +92,7 @@ func (bk *Book) ReadCharges(ctx context.Context, query rules.QueryFunc, daily bo
 	}
 
 	for _, c := range unbilled {
+		bk.placementsDuring(c.Span).place(c.Seconds, d.unlisted)
 		d.Used = append(d.Used, c.Seconds...)
 	}
 	d.All = append(d.All, unbilled...)
@@ -146,6 +150,10 @@ func (bk *Book) readSpans(
 func (bk *Book) readStatements(ctx context.Context, query rules.QueryFunc, d *Charges) (billed []tally.Span, _ error) {
 	secondsOf := func(day billedDay, currency string) tally.Amounts {
 		seconds := bk.visible(day.Lines, tenant.RestrictionFromContext(ctx).Matchers)
+		if day.Placements == nil {
+			day.Placements = bk.placementsDuring(day.Span)
+		}
+		day.Placements.place(seconds, d.unlisted)
 		if currency != bk.Currency {
 			for i := range seconds {
 				// Currencies are never converted. NaN keeps the hours, and leaves every cost that includes them blank.

@@ -62,6 +62,8 @@ type billedDay struct {
 	// Steps counts the samples of the control total in each hour.
 	Steps []int      `json:"steps"`
 	Lines []lineItem `json:"lines"`
+	// Placements is nil if the day was closed without an organization file. The day then follows the current file.
+	Placements placements `json:"placements,omitzero"`
 
 	total float64 // The control total, if the day has just been read.
 }
@@ -97,7 +99,7 @@ func (bk *Book) readDays(ctx context.Context, query rules.QueryFunc, days []tall
 
 	var result []billedDay
 	for _, s := range days {
-		day := billedDay{Span: s}
+		day := billedDay{Span: s, Placements: bk.placementsDuring(s)}
 		for hour := s.Start; hour.Before(s.End); hour = hour.Add(time.Hour) {
 			day.Steps = append(day.Steps, int(totals[hour.Unix()].Where("of", "steps").Sum()))
 			day.total += totals[hour.Unix()].Where("of", "").Sum()
@@ -305,22 +307,26 @@ func (bk *Book) describeOmissions(days []billedDay) (notes []string) {
 	return notes
 }
 
-// review returns what an operator should check in a new statement: its checks, its unused prices and its total.
+// review returns what an operator should check in a new statement: its checks, its unused prices, the teams that
+// the organization file lacks, and its total.
 func (bk Book) review(s *statement) []string {
 	if s.Reopened {
 		return nil
 	}
 	var seconds tally.Amounts
+	unlisted := map[string]bool{}
 	for _, day := range slices.Concat(s.Days, s.Corrections) {
-		seconds = append(seconds, bk.visible(day.Lines, nil)...)
+		ofDay := bk.visible(day.Lines, nil)
+		day.Placements.place(ofDay, unlisted)
+		seconds = append(seconds, ofDay...)
 	}
 	bk.products = productsOf(seconds)
 	lacksTeam := func(x tally.Amount) bool { return !x.Has("team") }
 	charged := slices.DeleteFunc(seconds.Where("state", tally.ChargedStates...), lacksTeam)
 	total := fmt.Sprintf("Teams are charged %s %s for %.2f GPU-hours.",
 		tally.FormatMoney(charged.Cost()), s.Currency, charged.Sum()/3600)
-	return slices.Concat(
-		DescribeDifferences(s.Checks), s.unowned, s.describeUnchecked(), bk.PriceNotes(seconds), []string{total})
+	return slices.Concat(DescribeDifferences(s.Checks), s.unowned, s.describeUnchecked(), bk.PriceNotes(seconds),
+		describeUnlisted(unlisted), []string{total})
 }
 
 // reopen returns the statement that withdraws the request's month. Without force, the ledger must still have all that

@@ -12,6 +12,7 @@ import (
 type Chart struct {
 	// Both have the entries of each name in the order in which they override each other; see byPrecedence.
 	teams, departments map[string][]entry
+	location           *time.Location
 }
 
 // Budget is what a team or a department may spend in each calendar period.
@@ -68,7 +69,7 @@ func (c *Chart) OfTenant(name string) *Chart {
 		}
 		return own
 	}
-	own := &Chart{teams: filter(c.teams), departments: filter(c.departments)}
+	own := &Chart{teams: filter(c.teams), departments: filter(c.departments), location: c.location}
 	if len(own.teams) == 0 && len(own.departments) == 0 {
 		return nil
 	}
@@ -125,6 +126,25 @@ func (c *Chart) Departments(at time.Time) (names []string) {
 	slices.Sort(names)
 	return slices.Compact(names)
 }
+
+// DepartmentsWithoutTeams returns the sorted names of the departments that have a budget at a time, but no team in any
+// entry.
+func (c *Chart) DepartmentsWithoutTeams(at time.Time) []string {
+	if c == nil {
+		return nil
+	}
+	hasTeam := map[string]bool{}
+	for _, entries := range c.teams {
+		for _, e := range entries {
+			t, _ := stateAt([]entry{e}, e.from)
+			hasTeam[t.Department] = true
+		}
+	}
+	return slices.DeleteFunc(c.Departments(at), func(name string) bool { return hasTeam[name] })
+}
+
+// Location returns the time zone of the file's dates. c must not be nil.
+func (c *Chart) Location() *time.Location { return c.location }
 
 // Changes returns the distinct dates in the file, oldest first.
 func (c *Chart) Changes() (times []time.Time) {

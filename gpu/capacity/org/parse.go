@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
-	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -39,7 +38,7 @@ func Parse(content []byte, location *time.Location) (*Chart, error) {
 	if err != nil {
 		return nil, err
 	}
-	c := &Chart{}
+	c := &Chart{location: location}
 	if c.teams, err = parseList(lists["teams"], teamKeys, location); err != nil {
 		return nil, err
 	}
@@ -58,9 +57,9 @@ func mappingOf(n *yaml.Node, keys []string) (values map[string]yaml.Node, _ erro
 	if err := n.Decode(&values); err != nil { // A key is repeated.
 		return nil, err
 	}
-	for _, key := range slices.Sorted(maps.Keys(values)) {
-		if !slices.Contains(keys, key) {
-			return nil, fmt.Errorf("line %d: unknown key %q; %s", values[key].Line, key, want)
+	for i := 0; i < len(n.Content); i += 2 {
+		if key := n.Content[i]; !slices.Contains(keys, key.Value) {
+			return nil, fmt.Errorf("line %d: unknown key %q; %s", key.Line, key.Value, want)
 		}
 	}
 	return values, nil

@@ -1,0 +1,98 @@
+package capacity
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/varvedb/varve/gpu/capacity/billing"
+	"github.com/varvedb/varve/gpu/capacity/tally"
+	"github.com/varvedb/varve/gpu/ledger"
+)
+
+// The IDs of the tables that need an organization file.
+const (
+	departmentsTable = "departments"
+	chargebackTable  = "chargeback"
+)
+
+var placementLabels = []string{billing.DepartmentLabel, billing.CostCenterLabel}
+
+// organizationTables returns the tables by department, if teams can have one.
+func (b builder) organizationTables() []*Table {
+	if !b.IsOrganized() {
+		return nil
+	}
+	departments := b.byPlacement(departmentsTable, billing.DepartmentLabel)
+	departments.Note = "A department owes what its teams owe for the days on which they belonged to it. A row without " +
+		"a department has all other time."
+	if b.SeesSubset() {
+		departments.Note = "These are not the departments' totals, but only the part that this report covers."
+	}
+	chargeback := b.byPlacement(chargebackTable, billing.DepartmentLabel, billing.CostCenterLabel, "team")
+	chargeback.Note = "A team that has moved has a row for each of its departments and cost centers."
+	return []*Table{departments, chargeback}
+}
+
+// byPlacement is like the table of teams, for labels that only the charges have.
+func (b builder) byPlacement(id string, by ...string) *Table {
+	used := allocated(b.data.teams, by)
+	owed := billing.BilledBy(b.charges.Owed.Where("state", tally.ChargedStates...), by...)
+	cost := measure{
+		Column: Column{ID: "cost", Title: "Cost", Unit: unitCurrency},
+		value:  func(key string) float64 { return owed[key] },
+	}
+	measures := slices.Concat(b.ifPriced(cost), b.allocation(ledger.TeamSeconds, by, used), b.correctionsOf(by...))
+	for i := range measures {
+		measures[i].Query = "" // The ledger has no departments.
+	}
+	rows := keysOfEither(used, allocated(b.charges.Owed, by))
+	return table(id, titleOf(id), by, rows, measures, measures[0])
+}
+
+// withPlacements appends the department and the cost center to each row of t, if teams can have them. The row's cells
+// in the columns by are its key in groups.
+func (b builder) withPlacements(t *Table, by []string, groups map[string]tally.Amounts) *Table {
+	if !b.IsOrganized() {
+		return t
+	}
+	cellsByKey := map[string][]any{}
+	for key, seconds := range groups {
+		for _, label := range placementLabels {
+			cellsByKey[key] = append(cellsByKey[key], listPlacements(seconds, label))
+		}
+	}
+	for k, row := range t.Rows {
+		cells, ok := cellsByKey[t.keyOf(row, by)]
+		if !ok {
+			cells = []any{"", ""}
+		}
+		t.Rows[k] = append(row, cells...)
+	}
+	for _, label := range placementLabels {
+		t.Columns = append(t.Columns, Column{ID: label, Title: titleOf(label)})
+	}
+	return t
+}
+
+// withPlacementsOfTeams gives each row the placements that its team had in the range.
+func (b builder) withPlacementsOfTeams(t *Table) *Table {
+	if !b.IsOrganized() {
+		return t
+	}
+	return b.withPlacements(t, []string{"team"}, b.data.teams.Groups("team"))
+}
+
+// listPlacements returns the values of a label in the order in which the amounts have them. A team that has
+// moved has several, of which one may be "none".
+func listPlacements(seconds tally.Amounts, label string) string {
+	var values []string
+	for _, x := range seconds {
+		if v := x.Get(label); !slices.Contains(values, v) {
+			values = append(values, v)
+		}
+	}
+	if i := slices.Index(values, ""); i >= 0 && len(values) > 1 {
+		values[i] = "none"
+	}
+	return strings.Join(values, ", ")
+}
