@@ -65,7 +65,7 @@ func (t *Table) roundedColumn(i int) []any {
 		for k := range cells {
 			t.roundTogether(cells, []int{k}, millionths)
 		}
-	case c.Unit == unitCurrency || c.ID == "BilledCost" || c.ID == "EffectiveCost":
+	case c.Unit == unitCurrency || c.Unit == unitAmount || c.ID == "BilledCost" || c.ID == "EffectiveCost":
 		for _, rows := range t.rowsByBill() {
 			t.roundTogether(cells, rows, cents)
 		}

@@ -178,8 +178,11 @@ func (h *Handler) render(r *http.Request) (any, error) {
 		return FindSuspects(ctx, h.opts.Query, req.Scope)
 	}
 
-	if err := req.Load(ctx, h.opts.Bucket); err != nil {
-		return nil, err
+	// The budgets have a range of their own, for which they load the statements.
+	if req.Table != budgetsTable || r.URL.Path == PricesPath {
+		if err := req.Load(ctx, h.opts.Bucket); err != nil {
+			return nil, err
+		}
 	}
 
 	if r.URL.Path == RunsPath {
@@ -224,16 +227,25 @@ func (h *Handler) render(r *http.Request) (any, error) {
 	return document{contentType: contentType, body: out.Bytes()}, err
 }
 
-// report builds a report. The table of runs needs none of the usual queries.
+// report builds a report. Some tables need none of the usual queries.
 func (h *Handler) report(ctx context.Context, req Request) (*Report, error) {
-	if req.Table != runsTable {
-		return Build(ctx, h.opts.Query, req)
+	switch req.Table {
+	case budgetsTable:
+		return h.reportOfBudgets(ctx, req)
+	case growthTable:
+		return h.reportOfGrowth(ctx, req)
+	case runsTable:
+		page, err := runs.List(ctx, h.opts.Bucket, h.opts.Query, req.Book, req.runs, req.limit)
+		if err != nil {
+			return nil, err
+		}
+		return req.reportOfRuns(page), nil
 	}
-	page, err := runs.List(ctx, h.opts.Bucket, h.opts.Query, req.Book, req.runs, req.limit)
-	if err != nil {
-		return nil, err
+	report, err := Build(ctx, h.opts.Query, req)
+	if err != nil || req.Table != "" {
+		return report, err
 	}
-	return req.reportOfRuns(page), nil
+	return report, h.addBudgets(ctx, req, report)
 }
 
 func parseWidth(text string) (int, error) {

@@ -20,7 +20,7 @@ func (r *Report) format(c Column, value any) string {
 		return ""
 	case !isNumber:
 		return cmp.Or(cliutil.Printable(text), "-")
-	case c.Unit == unitCurrency:
+	case c.Unit == unitCurrency || c.Unit == unitAmount:
 		return tally.FormatMoney(v)
 	case v < 0:
 		return "-" + r.format(c, -v)
@@ -41,7 +41,7 @@ func (r *Report) unit(c Column) string {
 	switch c.Unit {
 	case unitCurrency:
 		return r.Currency
-	case unitRatio, unitCount:
+	case unitRatio, unitCount, unitAmount:
 		return ""
 	}
 	return c.Unit

@@ -70,6 +70,7 @@ const (
 	unitEnergy   = "kWh"
 	unitMemory   = "GiB"
 	unitCurrency = "currency"
+	unitAmount   = "amount" // Money or GPU-hours, as the row's column "unit" says.
 	unitCount    = "count"
 	unitRate     = "per 1,000 GPU-days"
 )
@@ -189,6 +190,16 @@ func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, erro
 	return report, nil
 }
 
+// emptyReport returns the frame for a table that needs none of the usual queries.
+func (r *Request) emptyReport(of tally.Span, asOf time.Time, notes []string) *Report {
+	return &Report{
+		Start: of.Start, End: of.End, Timezone: of.Start.Location().String(), Team: r.Team, Period: r.Period,
+		Currency: r.Currency, AsOf: asOf.Truncate(time.Second), IsEstimate: r.IsEstimate,
+		// JSON would show nil as null.
+		Notes: append([]string{}, notes...), Findings: []Finding{}, Summary: []Figure{}, Forecasts: []Forecast{},
+	}
+}
+
 // builder computes the parts of a report from the results of its queries.
 type builder struct {
 	*Request
@@ -210,7 +221,7 @@ func (b builder) only(tables []*Table) (*Table, error) {
 		}
 		ids = append(ids, t.ID)
 	}
-	ids = append(ids, runsTable)
+	ids = append(ids, budgetsTable, growthTable, runsTable)
 	return nil, fmt.Errorf("table must be one of %s or %s, got %q", strings.Join(ids, ", "), focusTable, b.Table)
 }
 

@@ -50,6 +50,7 @@ type Request struct {
 	byCost      bool // Sort teams, users and workloads by their cost instead of their waste.
 	limit       int  // The most rows in a table, or 0 for all.
 	runs        runs.Options
+	department  string // It limits the tables budgets and growth.
 }
 
 const (
@@ -127,6 +128,10 @@ func (r *Request) parseRows(params url.Values) (err error) {
 		return fmt.Errorf("sort must be waste or cost, got %q", order)
 	}
 	r.byCost = order == "cost"
+	r.department = params.Get("department")
+	if r.department != "" && r.Table != budgetsTable && r.Table != growthTable {
+		return errors.New("department applies only to the tables budgets and growth")
+	}
 	if format == "text" && (r.Table == "" || r.Table == runsTable) { // Any other table is complete in every format.
 		r.limit = textRows
 	}

@@ -50,9 +50,7 @@ func (r *Request) reportOfRuns(page *runs.Page) *Report {
 	if page.Total == 0 {
 		notes = append(notes, "No such run had GPUs in this time range.")
 	}
-	return &Report{
-		Start: r.Start, End: r.End, Timezone: r.Start.Location().String(), Team: r.Team, Period: r.Period,
-		Currency: r.Currency, AsOf: r.Now.Truncate(time.Second), Tables: []*Table{t}, Notes: notes,
-		Findings: []Finding{}, Summary: []Figure{}, Forecasts: []Forecast{}, IsEstimate: r.IsEstimate,
-	}
+	report := r.emptyReport(r.Span(), r.Now, notes)
+	report.Tables = []*Table{t}
+	return report
 }

@@ -23,6 +23,8 @@ type capacityCmd struct {
 	Cluster  string           `placeholder:"NAME" help:"Report on one cluster only."`
 	Team     string           `placeholder:"NAME" help:"Report on one team only."`
 
+	Department string `placeholder:"NAME" help:"Limit the tables budgets and growth to one department."`
+
 	Sort string `placeholder:"NAME" help:"Order of teams, users and workloads: waste, which is the default, or cost. Order of runs: start, which is the default, duration, gpus, wait, interruptions, goodput or cost."`
 
 	Limit       string   `placeholder:"N" help:"Most rows in a table, or 0 for all. Defaults to 20 in text, and otherwise to all."`
@@ -31,7 +33,7 @@ type capacityCmd struct {
 	Currency    string   `placeholder:"NAME" help:"Currency of the prices."`
 
 	Format string `enum:"auto,text,json,html,csv" default:"auto" help:"Output format. One of: ${enum}. The default is text, or CSV with --table. HTML is a self-contained web page with charts."`
-	Table  string `placeholder:"NAME" help:"Print all rows of one table, as CSV, JSON or text: teams, months, corrections, users, workloads, oversized for those that fit a smaller MIG profile, tokens, goodput, failures, unexplained, maintenance, offenders, causes, availability, models, racks, clusters, reconciliation, periods, or focus for FinOps FOCUS 1.2. The table runs lists jobs, and prints only as many as --limit, which defaults to 20 in text."`
+	Table  string `placeholder:"NAME" help:"Print all rows of one table, as CSV, JSON or text: teams, months, corrections, budgets, growth for the workloads of a team or department that grew most, users, workloads, oversized for those that fit a smaller MIG profile, tokens, goodput, failures, unexplained, maintenance, offenders, causes, availability, models, racks, clusters, reconciliation, periods, or focus for FinOps FOCUS 1.2. The table runs lists jobs, and prints only as many as --limit, which defaults to 20 in text."`
 	PromQL bool   `name:"promql" help:"Show the query behind each figure. JSON and HTML always include them."`
 	Width  int    `placeholder:"N" help:"Width of the text in characters. Wider tables are printed in parts. Defaults to the terminal's width, or else 80."`
 
@@ -115,6 +117,7 @@ func (c *capacityCmd) Run(e cli.Env) error {
 		"energy_price": {c.EnergyPrice},
 		"currency":     {c.Currency},
 		"team":         {c.Team},
+		"department":   {c.Department},
 		"sort":         {c.Sort},
 		"limit":        {c.Limit},
 		"table":        {c.Table},

@@ -107,6 +107,11 @@ func (bk *Book) ReadCharges(ctx context.Context, query rules.QueryFunc, daily bo
 	return d, nil
 }
 
+// ReadOwed returns the charges of the range, none of which is longer than a day. It sets only All and Warnings.
+func (bk *Book) ReadOwed(ctx context.Context, query rules.QueryFunc) (*Charges, error) {
+	return bk.ReadCharges(ctx, query, true)
+}
+
 // billOf returns the month in which the ledger's entries at t are billed. A closed month keeps its bounds in any time
 // zone, and its neighbors adapt. If March was closed in UTC, then 00:30 on March 1 in Berlin is billed in February.
 func (bk *Book) billOf(t time.Time) bill {

@@ -210,6 +210,9 @@ func (bk *Book) priceOf(of Product, at time.Time) Price {
 	return Price{PerHour: math.NaN()}
 }
 
+// PerHour returns the price of a GPU-hour of a product at a time, or NaN if it has none.
+func (bk *Book) PerHour(of Product, at time.Time) float64 { return bk.priceOf(of, at).PerHour }
+
 // SetPrices gives amounts of seconds the prices of a time.
 func (bk *Book) SetPrices(seconds tally.Amounts, at time.Time) {
 	cache := map[Product]float64{}

@@ -206,25 +206,51 @@ func (s *statement) openMonth(location *time.Location) (string, tally.Span) {
 // closeDelay is how long after its end a month can be closed. It lets the model record the last steps.
 const closeDelay = time.Hour
 
-// close returns the statement of the month that is the request's range. With force, its ledger may be incomplete.
-func (bk Book) close(ctx context.Context, query rules.QueryFunc, force bool) (*statement, error) {
-	s := &statement{Month: bk.Month, Span: tally.MonthOf(bk.Start), Currency: bk.Currency, Prices: bk.Prices}
-	refuse := func(format string, args ...any) error {
-		return series.Errorf(series.Invalid, "cannot close %s: %s", s.Month, fmt.Sprintf(format, args...))
-	}
+func (s *statement) refuse(format string, args ...any) error {
+	return series.Errorf(series.Invalid, "cannot close %s: %s", s.Month, fmt.Sprintf(format, args...))
+}
 
+// takeTurn makes a new statement start where the last one ends. It fails unless the month is the next, and is over.
+func (bk *Book) takeTurn(s *statement) error {
 	if last := bk.lastStatement(); last != nil {
 		next, period := last.openMonth(bk.Start.Location())
 		s.Span = period
 		if s.Month == last.Month {
-			return nil, refuse("it is already closed, so the next to close is %s", next)
+			return s.refuse("it is already closed, so the next to close is %s", next)
 		}
 		if next != s.Month {
-			return nil, refuse("the last closed month is %s, so the next to close is %s", last.Month, next)
+			return s.refuse("the last closed month is %s, so the next to close is %s", last.Month, next)
 		}
 	}
 	if ready := s.End.Add(closeDelay); bk.Now.Before(ready) {
-		return nil, refuse("wait until %s, an hour after it ends", ready.Format(time.RFC3339))
+		return s.refuse("wait until %s, an hour after it ends", ready.Format(time.RFC3339))
+	}
+	return nil
+}
+
+// Standing returns the time at which a month was closed, or else whether it can be closed, as far as that is known
+// without the checks of its ledger. The book's range and the charges must include the month.
+func (bk *Book) Standing(month tally.Span, charges []*Charge) (closedAt time.Time, canClose bool) {
+	draft := &statement{Month: month.Start.Format(MonthFormat), Span: month}
+	if i := slices.IndexFunc(bk.statements, func(s *statement) bool { return s.Month == draft.Month }); i >= 0 {
+		return bk.statements[i].Time, false
+	}
+	hasEntries, cost := false, 0.0
+	for _, c := range charges {
+		if c.Month == draft.Month {
+			hasEntries = hasEntries || len(c.Seconds) > 0
+			cost += c.Seconds.Cost()
+		}
+	}
+	isDue := bk.takeTurn(draft) == nil && bk.FirstProvisional(draft.Start, draft.End).IsZero()
+	return time.Time{}, isDue && hasEntries && !math.IsNaN(cost)
+}
+
+// close returns the statement of the month that is the request's range. With force, its ledger may be incomplete.
+func (bk Book) close(ctx context.Context, query rules.QueryFunc, force bool) (*statement, error) {
+	s := &statement{Month: bk.Month, Span: tally.MonthOf(bk.Start), Currency: bk.Currency, Prices: bk.Prices}
+	if err := bk.takeTurn(s); err != nil {
+		return nil, err
 	}
 	// Hours are provisional while the ruler has yet to compute them. The zero time means that there are none.
 	provisionalFrom := bk.FirstProvisional(s.Start, s.End)
@@ -260,7 +286,7 @@ func (bk Book) close(ctx context.Context, query rules.QueryFunc, force bool) (*s
 	}
 	hasLines := slices.ContainsFunc(days, func(d billedDay) bool { return len(d.Lines) > 0 })
 	if !hasLines && len(bk.statements) == 0 {
-		return nil, refuse("the ledger of tenant %s has no entries in it", bk.Tenant)
+		return nil, s.refuse("the ledger of tenant %s has no entries in it", bk.Tenant)
 	}
 
 	pending, lost, err := bk.readCorrections(ctx, query)
@@ -274,7 +300,7 @@ func (bk Book) close(ctx context.Context, query rules.QueryFunc, force bool) (*s
 	for _, day := range slices.Concat(s.Days, s.Corrections) {
 		if i := slices.IndexFunc(day.Lines, func(l lineItem) bool { return math.IsNaN(l.PerHour) }); i >= 0 {
 			of := Product{cluster: day.Lines[i].Labels["cluster"], model: day.Lines[i].Labels["model"]}
-			return nil, refuse("the %s has no price on %s; add one to --capacity.prices-file",
+			return nil, s.refuse("the %s has no price on %s; add one to --capacity.prices-file",
 				of, day.Start.Format(time.DateOnly))
 		}
 	}

@@ -58,18 +58,19 @@ func (s *Scope) SeesSubset() bool { return s.Restriction != "" || s.Team != "" }
 // HidesSums reports whether a restriction requires a label that the sums by team lack, such as user.
 func HidesSums(r tenant.Restriction) bool {
 	for _, m := range r.Matchers {
-		switch m.Name {
-		case model.MetricNameLabel:
-			if !m.Matches(ledger.TeamSeconds) {
-				return true
-			}
-		case "rack", "node", "gpu", "uuid", "workload", "user":
-			if !m.Matches("") {
-				return true
-			}
+		switch {
+		case m.Name == model.MetricNameLabel && !m.Matches(ledger.TeamSeconds):
+			return true
+		case IsFinerThanTeam(m.Name) && !m.Matches(""):
+			return true
 		}
 	}
 	return false
+}
+
+// IsFinerThanTeam reports whether the ledger's series of GPUs have a label, but their sums by team lack it.
+func IsFinerThanTeam(label string) bool {
+	return slices.Contains([]string{"rack", "node", "gpu", "uuid", "workload", "user"}, label)
 }
 
 // HistoryEnd is the end of the last whole day.

@@ -1,0 +1,251 @@
+package capacity
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"math"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/varvedb/varve/gpu/capacity/billing"
+	"github.com/varvedb/varve/gpu/capacity/spending"
+	"github.com/varvedb/varve/gpu/capacity/tally"
+	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+const budgetsTable = "budgets"
+
+// The statuses of an account.
+const (
+	statusExceeded = "exceeded"
+	statusAtRisk   = "at risk"
+	statusOnTrack  = "on track"
+	statusUnknown  = "unknown"
+	statusNoBudget = "no budget"
+)
+
+// budgetBook returns the request's book in the server's time zone, which is that of the budgets' periods. It fails for
+// a request whose figures cannot be compared with a budget.
+func (h *Handler) budgetBook(req Request) (billing.Book, error) {
+	book, settings := req.Book, h.opts.Settings()
+	if book.Cluster != "" {
+		return book, series.Errorf(series.Invalid, "budgets cover all clusters, so they cannot be limited to one")
+	}
+	if book.Currency != settings.Currency {
+		return book, series.Errorf(series.Invalid, "budgets are in %s, not %.80q", settings.Currency, book.Currency)
+	}
+	location, err := time.LoadLocation(settings.Timezone)
+	if err != nil {
+		return book, err
+	}
+	book.Now = book.Now.In(location)
+	book.End = tally.HourEnd(book.End.In(location))
+	return book, nil
+}
+
+// checkDepartment returns an error if the request names a department that it cannot see, or that does not exist.
+func (r *Request) checkDepartment() error {
+	known := r.Organization.Departments(r.End.Add(-time.Nanosecond))
+	switch {
+	case r.department == "":
+		return nil
+	case r.Restriction != "":
+		return series.Errorf(series.Invalid, "this credential is restricted, so it cannot see a department")
+	case !slices.Contains(known, r.department):
+		return series.Errorf(series.Invalid, "the organization file has no department %.80q, but only %q",
+			r.department, known)
+	}
+	return nil
+}
+
+// addBudgets adds the budgets to the usual report, if there are any, and they apply to the request.
+func (h *Handler) addBudgets(ctx context.Context, req Request, report *Report) error {
+	book, err := h.budgetBook(req)
+	if applies := err == nil && spending.HasBudgets(book.Organization, book.End.Add(-time.Nanosecond)); !applies {
+		return nil
+	}
+	overview, err := spending.Read(ctx, h.opts.Bucket, h.opts.Query, book)
+	if err != nil {
+		return fmt.Errorf("read the budgets: %w", err)
+	}
+	t := report.addAccounts(req, overview)
+	isStated := func(note string) bool { return slices.Contains(report.Caveats(), note) }
+	t.Warnings = slices.DeleteFunc(overview.Notes, isStated)
+	return nil
+}
+
+// reportOfBudgets returns a report that has only the table of budgets, and its finding.
+func (h *Handler) reportOfBudgets(ctx context.Context, req Request) (*Report, error) {
+	book, err := h.budgetBook(req)
+	if err != nil {
+		return nil, err
+	}
+	if err := req.checkDepartment(); err != nil {
+		return nil, err
+	}
+	overview, err := spending.Read(ctx, h.opts.Bucket, h.opts.Query, book)
+	if err != nil {
+		return nil, err
+	}
+	if len(overview.Teams) == 0 {
+		if err := req.CheckNames(ctx, h.opts.Query); err != nil {
+			return nil, err
+		}
+	}
+	covered := tally.Span{Start: overview.LastMonth.End, End: book.End}
+	for _, a := range slices.Concat(overview.Teams, overview.Departments) {
+		covered = covered.Union(tally.Span{Start: a.Period.Start, End: book.End})
+	}
+	report := req.emptyReport(covered, overview.AsOf, append(req.DescribeEstimate(), overview.Notes...))
+	report.addAccounts(req, overview)
+	return report, nil
+}
+
+// addAccounts adds the finding and the table of budgets, and returns the table.
+func (r *Report) addAccounts(req Request, overview *spending.Overview) *Table {
+	accounts := slices.Concat(byUrgency(overview.Departments), byUrgency(overview.Teams))
+	if req.department != "" {
+		accounts = slices.DeleteFunc(accounts, func(a spending.Account) bool { return a.Department != req.department })
+	}
+	if f := r.budgetFinding(accounts); f.Answer != "" {
+		r.Findings = slices.Insert(r.Findings, 0, f)
+	}
+
+	t := table(budgetsTable, "Budgets", strings.Fields("department team period unit status"), nil, nil, measure{})
+	t.Note = "As of " + overview.AsOf.Format(tally.TimeFormat) + ". A row without a team is a whole department. " +
+		spending.Method + " Waste is the idle and stalled time that is expected in the rest of the period."
+	t.Columns = append(t.Columns, Column{ID: "runsOut", Title: "Runs out"})
+	for _, id := range strings.Fields("budget spent remaining projected error gap waste") {
+		t.Columns = append(t.Columns, Column{ID: id, Title: titleOf(id), Unit: unitAmount})
+	}
+	t.Columns = append(t.Columns, Column{ID: "closesGap", Title: "Closes gap"}, Column{ID: "reason", Title: "Reason"})
+	t.TotalRows, t.IsEstimate = len(accounts), req.IsEstimate
+	if req.limit > 0 {
+		accounts = accounts[:min(req.limit, len(accounts))]
+	}
+	for _, a := range accounts {
+		t.Rows = append(t.Rows, r.budgetRow(a))
+	}
+	r.Tables = append(r.Tables, t)
+	return t
+}
+
+// byUrgency sorts accounts by the share of its budget that each has spent or will spend, and then by name.
+func byUrgency(accounts []spending.Account) []spending.Account {
+	share := func(a spending.Account) float64 {
+		switch {
+		case !a.HasBudget():
+			return math.NaN() // It compares as less than any number.
+		case math.IsNaN(a.Projected):
+			return a.Spent / a.Budget.Amount
+		}
+		return a.Projected / a.Budget.Amount
+	}
+	return slices.SortedStableFunc(slices.Values(accounts), func(a, b spending.Account) int {
+		return cmp.Compare(share(b), share(a))
+	})
+}
+
+func (r *Report) budgetRow(a spending.Account) []any {
+	budget, gap := math.NaN(), math.NaN()
+	if a.HasBudget() {
+		budget, gap = a.Budget.Amount, a.Gap()
+	}
+	runsOut, closesGap := "", ""
+	if !a.RunsOut.IsZero() {
+		runsOut = a.RunsOut.Format(time.DateOnly)
+	}
+	if a.Exceeds(a.Projected) {
+		closesGap = "no"
+		if a.WasteClosesGap() {
+			closesGap = "yes"
+		}
+	}
+	row := []any{a.Department, a.Team, periodName(a), r.unitOf(a), statusOf(a), runsOut}
+	for _, amount := range []float64{budget, a.Spent, budget - a.Spent, a.Projected, a.Error, gap, a.Waste} {
+		row = append(row, tally.Cell(amount))
+	}
+	return append(row, closesGap, a.Reason)
+}
+
+func statusOf(a spending.Account) string {
+	switch {
+	case !a.HasBudget():
+		return statusNoBudget
+	case a.Exceeds(a.Spent):
+		return statusExceeded
+	case a.Exceeds(a.Projected):
+		return statusAtRisk
+	case math.IsNaN(a.Projected):
+		return statusUnknown
+	}
+	return statusOnTrack
+}
+
+func (r *Report) unitOf(a spending.Account) string {
+	if a.Budget.InGPUHours {
+		return unitHours
+	}
+	return r.Currency
+}
+
+func periodName(a spending.Account) string {
+	switch start := a.Period.Start; a.Budget.Period {
+	case "year":
+		return start.Format("2006")
+	case "quarter":
+		return fmt.Sprintf("%d-Q%d", start.Year(), (start.Month()+2)/3)
+	default:
+		return start.Format(billing.MonthFormat)
+	}
+}
+
+// budgetFinding counts the budgets by status, and describes the one that is furthest over.
+func (r *Report) budgetFinding(accounts []spending.Account) Finding {
+	counts := map[string]int{}
+	var over []spending.Account
+	for _, a := range accounts {
+		status := statusOf(a)
+		counts[status]++
+		if status == statusExceeded || status == statusAtRisk {
+			over = append(over, a)
+		}
+	}
+	var parts []string
+	for _, status := range []string{statusExceeded, statusAtRisk, statusOnTrack, statusUnknown} {
+		if counts[status] > 0 {
+			parts = append(parts, fmt.Sprintf("%d %s", counts[status], status))
+		}
+	}
+	f := Finding{ID: budgetsTable, Title: "Budgets", Answer: strings.Join(parts, ", ")}
+	if len(over) == 0 {
+		f.Detail = "No budget is known to run out before its period ends."
+		return f
+	}
+
+	a := byUrgency(over)[0]
+	kind, name := "team", a.Team
+	if a.Team == "" {
+		kind, name = "department", a.Department
+	}
+	f.Labels = map[string]string{kind: name}
+	amount := func(v float64) string { return tally.FormatMoney(v) + " " + r.unitOf(a) }
+	verb := "runs"
+	if a.Exceeds(a.Spent) {
+		verb = "ran"
+	}
+	f.Detail = fmt.Sprintf("The %s %s has spent %s of %s for %s, and %s out on %s.", kind, cliutil.Printable(name),
+		tally.FormatMoney(a.Spent), amount(a.Budget.Amount), periodName(a), verb, a.RunsOut.Format(time.DateOnly))
+	if spendsMore := a.Projected > a.Spent; spendsMore {
+		verdict := "is not enough"
+		if a.WasteClosesGap() {
+			verdict = "closes the gap"
+		}
+		f.Detail += fmt.Sprintf(" It is projected to overspend by %s. Ending its waste would save %s, which %s.",
+			amount(a.Gap()), amount(a.Waste), verdict)
+	}
+	return f
+}

@@ -1,0 +1,120 @@
+package spending
+
+import (
+	"math"
+	"slices"
+)
+
+// Method describes the projection for the readers of a report.
+const Method = "The projection expects each remaining day to be like the same weekday in the last eight weeks, of " +
+	"which the recent ones count most, at that day's prices. The error is the mean by which this method has missed the " +
+	"account's own use in the last 13 weeks, as many days ahead. Beyond four weeks it is scaled up, and the real " +
+	"uncertainty is larger."
+
+const (
+	daysPerWeek = 7
+	// A projection averages projectedWeeks weeks, each of which counts weekDecay times as much as the next. Both were
+	// chosen by backtests; see benchmarks/results/operations.md.
+	projectedWeeks = 8
+	weekDecay      = 0.7
+	// recentWeeks is the number of weeks in which each weekday must be known at least once.
+	recentWeeks = 2
+	// maxTestedDays is the furthest that pastError looks ahead, and minTests the least number of its tests.
+	maxTestedDays = 4 * daysPerWeek
+	minTests      = 7
+	// usualWeeks is the number of weeks from which usualDay is taken, of which it needs minUsualWeeks.
+	usualWeeks    = 4
+	minUsualWeeks = 2
+)
+
+// history has an account's amount on each of some consecutive whole days, up to yesterday. It is NaN on the days that
+// say nothing about the account.
+type history []float64
+
+// weeksBefore returns the amount of the day that is some weeks before a day of the next week, or NaN.
+func (h history) weeksBefore(daysAhead, weeks int) float64 {
+	if i := len(h) + daysAhead - weeks*daysPerWeek; i >= 0 {
+		return h[i]
+	}
+	return math.NaN()
+}
+
+// nextWeek returns the expected amounts of today and the next six days, which all later weeks repeat. An amount is NaN
+// if its weekday is unknown in all recent weeks.
+func (h history) nextWeek() (week [daysPerWeek]float64) {
+	for day := range week {
+		var sum, weights float64
+		weight := 1.0
+		for weeks := 1; weeks <= projectedWeeks; weeks++ {
+			if weeks > recentWeeks && weights == 0 {
+				break
+			}
+			if amount := h.weeksBefore(day, weeks); !math.IsNaN(amount) {
+				sum += weight * amount
+				weights += weight
+			}
+			weight *= weekDecay
+		}
+		week[day] = sum / weights
+	}
+	return week
+}
+
+// pastError returns the mean absolute error of the total that nextWeek would have given for a number of days, as of
+// each earlier day. It is NaN if too few days allow that test.
+func (h history) pastError(days float64) float64 {
+	if days == 0 {
+		return 0
+	}
+	ahead := min(int(math.Ceil(days)), maxTestedDays)
+	var dailyErrors []float64
+	for today := daysPerWeek; today+ahead <= len(h); today++ {
+		week := h[:today].nextWeek()
+		differences := make([]float64, 0, ahead)
+		for i, actual := range h[today : today+ahead] {
+			if !math.IsNaN(actual) {
+				differences = append(differences, week[i%daysPerWeek]-actual)
+			}
+		}
+		if daily := mean(differences); !math.IsNaN(daily) {
+			dailyErrors = append(dailyErrors, math.Abs(daily))
+		}
+	}
+	if len(dailyErrors) < minTests {
+		return math.NaN()
+	}
+	return days * mean(dailyErrors)
+}
+
+// usualDay returns the highest of the weekdays' medians, so that no weekly pattern makes a day unusual. It is NaN for
+// an account that is new, or that usually spends nothing.
+func (h history) usualDay() float64 {
+	before := h[:len(h)-1] // Yesterday overlaps the 24 hours that are compared with the result.
+	usual := 0.0
+	for day := range daysPerWeek {
+		var amounts []float64
+		for weeks := 1; weeks <= usualWeeks; weeks++ {
+			if amount := before.weeksBefore(day, weeks); !math.IsNaN(amount) {
+				amounts = append(amounts, amount)
+			}
+		}
+		if len(amounts) < minUsualWeeks {
+			return math.NaN()
+		}
+		slices.Sort(amounts)
+		usual = max(usual, amounts[len(amounts)/2])
+	}
+	if usual == 0 {
+		return math.NaN()
+	}
+	return usual
+}
+
+// mean returns NaN for no values.
+func mean(values []float64) float64 {
+	sum := 0.0
+	for _, v := range values {
+		sum += v
+	}
+	return sum / float64(len(values))
+}

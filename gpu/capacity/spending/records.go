@@ -1,0 +1,213 @@
+package spending
+
+import (
+	"context"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/varvedb/varve/gpu/capacity/billing"
+	"github.com/varvedb/varve/gpu/capacity/org"
+	"github.com/varvedb/varve/gpu/capacity/tally"
+	"github.com/varvedb/varve/gpu/ledger"
+	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/tenant"
+)
+
+// minRecorded is the share of a day for which the ledger must have entries, or else the day counts as unknown.
+const minRecorded = 0.95
+
+// records holds what has been read for an overview. Accounts are computed from it without I/O.
+type records struct {
+	book *billing.Book
+	calendar
+
+	charges            []*billing.Charge
+	teams, departments map[string]debts
+	usage              map[string]map[billing.Product]*usage // By team.
+	// recorded has the seconds of each day that the ledger covers.
+	recorded tally.Timeline
+	// isKnown says which days of the history are whole and final in the ledger, and hasLastDay the same of the last 24
+	// hours.
+	isKnown    [historyDays]bool
+	hasLastDay bool
+	// changes has the Unix times at which a price or the organization may change.
+	changes  map[int64]bool
+	warnings []string
+}
+
+// debt is an account's part of a charge.
+type debt struct {
+	charge      *billing.Charge
+	hours, cost float64
+}
+
+func (d debt) in(unitOf org.Budget) float64 {
+	if unitOf.InGPUHours {
+		return d.hours
+	}
+	return d.cost
+}
+
+// day returns the start of the day on which the debt is charged.
+func (d debt) day() time.Time {
+	if d.charge.IsCorrection {
+		return d.charge.Period.Start
+	}
+	return d.charge.Start
+}
+
+// debts are in the order in which they are charged.
+type debts []debt
+
+func (ds debts) add(c *billing.Charge, seconds tally.Amount) debts {
+	if len(ds) == 0 || ds[len(ds)-1].charge != c {
+		ds = append(ds, debt{charge: c})
+	}
+	ds[len(ds)-1].hours += seconds.Value / 3600
+	ds[len(ds)-1].cost += tally.Amounts{seconds}.Cost()
+	return ds
+}
+
+// billedIn returns the debts on the bills of some whole months.
+func (ds debts) billedIn(months tally.Span) debts {
+	from, to := months.Start.Format(billing.MonthFormat), months.End.Format(billing.MonthFormat)
+	return slices.DeleteFunc(slices.Clone(ds), func(d debt) bool { return d.charge.Month < from || d.charge.Month >= to })
+}
+
+// usage has a team's GPU-hours of one product on each day of calendar.past, and in the last 24 hours.
+type usage struct {
+	charged, wasted [historyDays + 1]float64
+	lastDay         float64
+}
+
+// read runs the queries of an overview.
+func (r *records) read(ctx context.Context, query rules.QueryFunc) error {
+	owed, err := r.book.ReadOwed(ctx, query)
+	if err != nil {
+		return err
+	}
+	r.addCharges(owed.All)
+
+	var lastDay, lastDayRecorded tally.Amounts
+	rd := tally.NewReader(ctx, query, owed.Warnings...)
+	rd.StartInstant(&lastDay, r.book.SumOver(ledger.TeamSeconds, 24*time.Hour, []string{"cluster", "team", "model"},
+		tally.InState(tally.ChargedStates...)), r.book.End)
+	if r.warnings, err = rd.Wait(); err != nil {
+		return err
+	}
+	for _, x := range lastDay {
+		r.usageOf(x).lastDay += x.Value / 3600
+	}
+
+	// The length of the recorded steps belongs to no team, so a team's credential could not read it.
+	rd = tally.NewReader(tenant.Unrestrict(ctx), query)
+	rd.StartInstant(&lastDayRecorded, r.book.SumOver(ledger.RecordedSeconds, 24*time.Hour, nil), r.book.End)
+	r.recorded = tally.Timeline{}
+	all := r.book.Span()
+	for _, steps := range tally.StepsOf(all.Split(all.Starts("day"))) {
+		length := time.Duration(steps.Interval) * time.Millisecond
+		rd.StartTimeline(r.recorded, r.book.SumOver(ledger.RecordedSeconds, length, nil), steps)
+	}
+	if _, err := rd.Wait(); err != nil { // After a warning, days count as unknown.
+		return err
+	}
+	for i := range r.isKnown {
+		r.isKnown[i] = r.isWhole(r.past[i], r.recorded[r.past[i].Start.Unix()])
+	}
+	r.hasLastDay = r.isWhole(tally.Span{Start: r.book.End.Add(-24 * time.Hour), End: r.asOf}, lastDayRecorded)
+
+	r.changes = map[int64]bool{}
+	for _, t := range append(r.book.PriceChanges(), r.book.Organization.Changes()...) {
+		r.changes[t.Unix()] = true
+	}
+	return nil
+}
+
+func (r *records) isWhole(day tally.Span, recorded tally.Amounts) bool {
+	return recorded.Sum() >= minRecorded*day.Length().Seconds() && r.book.FirstProvisional(day.Start, day.End).IsZero()
+}
+
+// addCharges sums up charges that are no longer than a day. A billing correction is a debt of the month that bills it,
+// but usage of the day that it corrects.
+func (r *records) addCharges(charges []*billing.Charge) {
+	r.charges = charges
+	r.teams, r.departments = map[string]debts{}, map[string]debts{}
+	r.usage = map[string]map[billing.Product]*usage{}
+	for _, c := range charges {
+		day := slices.IndexFunc(r.past, func(day tally.Span) bool { return day.Has(c.Start) })
+		for _, x := range c.Seconds {
+			team, state := x.Get("team"), x.Get("state")
+			if team == "" || !slices.Contains(tally.ChargedStates, state) {
+				continue
+			}
+			r.teams[team] = r.teams[team].add(c, x)
+			if department := r.book.Organization.Team(team, c.Start).Department; department != "" {
+				r.departments[department] = r.departments[department].add(c, x)
+			}
+			if day < 0 {
+				continue
+			}
+			u := r.usageOf(x)
+			u.charged[day] += x.Value / 3600
+			if state != ledger.Busy {
+				u.wasted[day] += x.Value / 3600
+			}
+		}
+	}
+}
+
+func (r *records) usageOf(x tally.Amount) *usage {
+	team, product := x.Get("team"), billing.ProductOf(x)
+	if r.usage[team] == nil {
+		r.usage[team] = map[billing.Product]*usage{}
+	}
+	if r.usage[team][product] == nil {
+		r.usage[team][product] = &usage{}
+	}
+	return r.usage[team][product]
+}
+
+// use is the usage of some teams, in one unit.
+type use struct {
+	charged, wasted history
+	lastDay         float64
+	isUnpriced      bool
+}
+
+// useOf adds up the usage of some teams in the unit of a budget, at the prices of one time. A product without a
+// price makes all days unknown.
+func (r *records) useOf(teams []string, unitOf org.Budget, at time.Time) (u use) {
+	var sum usage
+	for _, team := range teams {
+		for product, hours := range r.usage[team] {
+			perHour := 1.0
+			if !unitOf.InGPUHours {
+				perHour = r.book.PerHour(product, at)
+			}
+			sum.add(hours, perHour)
+			u.isUnpriced = u.isUnpriced || math.IsNaN(perHour)
+		}
+	}
+	u.charged, u.wasted, u.lastDay = sum.charged[:historyDays], sum.wasted[:historyDays], sum.lastDay
+
+	// The days before a new team's first use would dilute its mean. Without any use, all days count.
+	firstUse := slices.IndexFunc(sum.charged[:], func(amount float64) bool { return amount != 0 })
+	for day, isKnown := range r.isKnown {
+		if !isKnown || day < firstUse {
+			u.charged[day], u.wasted[day] = math.NaN(), math.NaN()
+		}
+	}
+	if !r.hasLastDay {
+		u.lastDay = math.NaN()
+	}
+	return u
+}
+
+func (u *usage) add(hours *usage, perHour float64) {
+	for day := range u.charged {
+		u.charged[day] += hours.charged[day] * perHour
+		u.wasted[day] += hours.wasted[day] * perHour
+	}
+	u.lastDay += hours.lastDay * perHour
+}

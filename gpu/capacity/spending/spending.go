@@ -1,0 +1,289 @@
+// Package spending compares what teams and departments owe with their budgets, and projects it to the end of each
+// budget's period. What is owed comes from package billing, and the budgets from package org. See
+// docs/guides/budgets.md.
+package spending
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/thanos-io/objstore"
+
+	"github.com/varvedb/varve/gpu/capacity/billing"
+	"github.com/varvedb/varve/gpu/capacity/org"
+	"github.com/varvedb/varve/gpu/capacity/tally"
+	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/tenant"
+)
+
+// Overview is the state of a tenant's accounts.
+type Overview struct {
+	AsOf               time.Time
+	Teams, Departments []Account // By name.
+	LastMonth          Month
+	// Notes say what the figures lack.
+	Notes []string
+}
+
+// Month is the month before the one that has the last moment before Overview.AsOf.
+type Month struct {
+	tally.Span
+	Name     string    // Such as 2026-11.
+	ClosedAt time.Time // Zero while the month is open.
+	// CanClose says that the month is the next to close, has ended long enough ago, has no provisional hours, and has a
+	// price for all its time. The checks against the scheduler are left to the closing.
+	CanClose bool
+}
+
+// Account is what a team or a department spends in a period. Unless noted, amounts are in the budget's unit, and NaN if
+// they are unknown. An account without a budget is for the month, in money.
+type Account struct {
+	Team, Department, CostCenter string // A department has only its name.
+	Period                       tally.Span
+	Budget                       org.Budget
+
+	// Spent is what is owed for the period so far, with its billing corrections.
+	Spent float64
+	// Projected is what will have been spent at the period's end; see Method. Error is its likely distance from the
+	// outcome, and Waste the part of Projected that is future idle and stalled time.
+	Projected, Error, Waste float64
+	// Reason says why Projected or Error is unknown.
+	Reason string
+	// RunsOut is the start of the day on which the budget was or will be exceeded, or zero.
+	RunsOut time.Time
+
+	// LastDay is the amount of the 24 hours up to Overview.AsOf. UsualDay is that of the costliest day of a usual week.
+	// Both are at the prices of Overview.AsOf, so that a new price does not make a day unusual.
+	LastDay, UsualDay float64
+	// LastMonth is what is owed for Overview.LastMonth. It is always money.
+	LastMonth float64
+}
+
+// HasBudget reports whether the account has a budget.
+func (a Account) HasBudget() bool { return a.Budget.Period != "" }
+
+// halfCent is the least amount that does not round to nothing.
+const halfCent = 0.005
+
+// Exceeds reports whether the account has a budget, and an amount is above it even after rounding to cents.
+func (a Account) Exceeds(amount float64) bool {
+	return a.HasBudget() && amount >= a.Budget.Amount+halfCent
+}
+
+// Gap returns by how much the projection exceeds the budget.
+func (a Account) Gap() float64 { return max(0, a.Projected-a.Budget.Amount) }
+
+// WasteClosesGap reports whether the account would stay within its budget if it wasted nothing from now on.
+func (a Account) WasteClosesGap() bool {
+	return !math.IsNaN(a.Waste) && !a.Exceeds(a.Projected-a.Waste)
+}
+
+// HasBudgets reports whether any team or department has a budget at a time.
+func HasBudgets(chart *org.Chart, at time.Time) bool { return len(periodsOf(chart, at)) > 0 }
+
+// periodsOf returns the period of each budget that is in force at a time.
+func periodsOf(chart *org.Chart, at time.Time) (periods []string) {
+	for _, team := range chart.Teams(at) {
+		periods = append(periods, team.Budget.Period)
+	}
+	for _, name := range chart.Departments(at) {
+		periods = append(periods, chart.DepartmentBudget(name, at).Period)
+	}
+	return slices.DeleteFunc(periods, func(period string) bool { return period == "" })
+}
+
+// Read returns the accounts as of book.End, which must be a whole hour in the time zone of the budgets. A period that
+// ends at that time is reported whole. There is an account for each team and department that is in the organization
+// file, or that owes anything for this month or the last. With book.Team set, or under a restriction of ctx, there are
+// no departments. Read ignores book.Start and book.Cluster, and loads the statements itself.
+func Read(ctx context.Context, bkt objstore.Bucket, query rules.QueryFunc, book billing.Book) (*Overview, error) {
+	cal := newCalendar(book.End, book.Now)
+	book.Cluster, book.Month, book.PerGPU = "", "", false
+	book.Start = cal.earliest(periodsOf(book.Organization, cal.last))
+	if err := book.Load(ctx, bkt); err != nil {
+		return nil, err
+	}
+	r := &records{book: &book, calendar: cal}
+	if err := r.read(ctx, query); err != nil {
+		return nil, err
+	}
+	isVisible, err := r.visibility(ctx, query)
+	if err != nil {
+		return nil, fmt.Errorf("check the credential's access to budgets: %w", err)
+	}
+
+	o := &Overview{AsOf: cal.asOf, LastMonth: r.lastMonth()}
+	for _, name := range r.teamNames() {
+		if isVisible(name) {
+			o.Teams = append(o.Teams, r.teamAccount(name))
+		}
+	}
+	restriction := tenant.RestrictionFromContext(ctx)
+	if restriction.Applies() {
+		o.Notes = append(o.Notes, fmt.Sprintf("This credential is restricted to %s. It sees a team's budget only if it "+
+			"may read all of that team's time, and never a department's.", restriction.Selector))
+	} else if book.Team == "" {
+		for _, name := range r.departmentNames() {
+			o.Departments = append(o.Departments, r.departmentAccount(name))
+		}
+	}
+	o.Notes = slices.Concat(o.Notes, r.notes(slices.Concat(o.Teams, o.Departments)), r.warnings)
+	return o, nil
+}
+
+func (r *records) teamNames() []string {
+	names := r.debtors(r.teams)
+	for _, team := range r.book.Organization.Teams(r.last) {
+		if r.book.Team == "" || r.book.Team == team.Name {
+			names = append(names, team.Name)
+		}
+	}
+	return slices.Compact(slices.Sorted(slices.Values(names)))
+}
+
+func (r *records) departmentNames() []string {
+	names := append(r.debtors(r.departments), r.book.Organization.Departments(r.last)...)
+	return slices.Compact(slices.Sorted(slices.Values(names)))
+}
+
+// debtors returns the names that have been charged since the start of the last month.
+func (r *records) debtors(all map[string]debts) []string {
+	since := r.previousMonth().Union(tally.MonthOf(r.last))
+	owesNothing := func(name string) bool { return len(all[name].billedIn(since)) == 0 }
+	return slices.DeleteFunc(slices.Collect(maps.Keys(all)), owesNothing)
+}
+
+func (r *records) teamAccount(name string) Account {
+	team := r.book.Organization.Team(name, r.last)
+	a := Account{Team: name, Department: team.Department, CostCenter: team.CostCenter, Budget: team.Budget}
+	return r.complete(a, r.teams[name], func(time.Time) []string { return []string{name} })
+}
+
+func (r *records) departmentAccount(name string) Account {
+	a := Account{Department: name, Budget: r.book.Organization.DepartmentBudget(name, r.last)}
+	members := func(at time.Time) []string { return Members(r.book.Organization, name, at) }
+	return r.complete(a, r.departments[name], members)
+}
+
+// Members returns the names of a department's teams at a time.
+func Members(chart *org.Chart, department string, at time.Time) (names []string) {
+	for _, team := range chart.Teams(at) {
+		if team.Department == department {
+			names = append(names, team.Name)
+		}
+	}
+	return names
+}
+
+// complete computes the figures of an account. members returns the teams whose time it pays for on a day.
+func (r *records) complete(a Account, owed debts, members func(time.Time) []string) Account {
+	a.Period = tally.MonthOf(r.last)
+	if a.HasBudget() {
+		a.Period = tally.PeriodOf(r.last, a.Budget.Period)
+	}
+	for _, d := range owed.billedIn(r.previousMonth()) {
+		a.LastMonth += d.cost
+	}
+	for _, d := range owed.billedIn(a.Period) {
+		a.Spent += d.in(a.Budget)
+		a.track(a.Spent, d.day())
+	}
+	if math.IsNaN(a.Spent) {
+		a.RunsOut = time.Time{}
+	}
+
+	current := r.useOf(members(r.last), a.Budget, r.last)
+	a.LastDay, a.UsualDay = current.lastDay, current.charged.usualDay()
+	if a.Reason = r.obstacle(a); a.Reason != "" {
+		a.Projected, a.Error, a.Waste = math.NaN(), math.NaN(), math.NaN()
+		return a
+	}
+	return r.project(a, current, members)
+}
+
+// track keeps RunsOut up to date with the running total as of a day. A refund can bring an account back within budget.
+func (a *Account) track(total float64, day time.Time) {
+	switch {
+	case !a.Exceeds(total):
+		a.RunsOut = time.Time{}
+	case a.RunsOut.IsZero():
+		a.RunsOut = day
+	}
+}
+
+// obstacle returns the reason for which no projection can start from what an account has spent, or "".
+func (r *records) obstacle(a Account) string {
+	switch {
+	case math.IsNaN(a.Spent):
+		return reasonUnpriced
+	case !r.book.FirstProvisional(a.Period.Start, r.asOf).IsZero():
+		return "some hours are provisional"
+	case !r.hasLastDay && r.asOf.Before(a.Period.End):
+		return "the ledger lacks part of the last 24 hours"
+	}
+	return ""
+}
+
+const reasonUnpriced = "a GPU has no price"
+
+// project adds the days that remain of an account's period. The expected use changes with the prices and the members.
+func (r *records) project(a Account, current use, members func(time.Time) []string) Account {
+	a.Projected = a.Spent
+	ranOut := a.RunsOut
+	expected := current
+	charged, wasted := current.charged.nextWeek(), current.wasted.nextWeek()
+	daysLeft := 0.0
+	for i, day := range r.future {
+		if !day.start.Before(a.Period.End) {
+			break
+		}
+		if r.changes[day.start.Unix()] {
+			expected = r.useOf(members(day.start), a.Budget, day.start)
+			charged, wasted = expected.charged.nextWeek(), expected.wasted.nextWeek()
+		}
+		a.Projected += day.share * charged[i%daysPerWeek]
+		a.Waste += day.share * wasted[i%daysPerWeek]
+		a.track(a.Projected, day.start)
+		daysLeft += day.share
+	}
+
+	a.Error = current.charged.pastError(daysLeft)
+	switch {
+	case math.IsNaN(a.Projected):
+		a.Error, a.Waste, a.RunsOut = math.NaN(), math.NaN(), ranOut
+		a.Reason = "the ledger lacks a whole week of recent use"
+		if current.isUnpriced || expected.isUnpriced {
+			a.Reason = reasonUnpriced
+		}
+	case math.IsNaN(a.Error):
+		a.Reason = "too little history to measure the error"
+	}
+	return a
+}
+
+func (r *records) lastMonth() Month {
+	span := r.previousMonth()
+	m := Month{Span: span, Name: span.Start.Format(billing.MonthFormat)}
+	m.ClosedAt, m.CanClose = r.book.Standing(span, r.charges)
+	return m
+}
+
+// notes say what the figures of some accounts lack.
+func (r *records) notes(accounts []Account) []string {
+	covered := tally.Span{Start: r.asOf, End: r.asOf}
+	for _, a := range accounts {
+		covered = covered.Union(tally.Span{Start: a.Period.Start, End: r.asOf})
+	}
+	notes := tally.DescribeOmissions(r.book.Omissions, covered)
+	missing := covered.Length() - time.Duration(r.recorded.Within(covered.Start, covered.End).Sum())*time.Second
+	if missing >= time.Hour {
+		notes = append(notes, fmt.Sprintf("The ledger has no entries for %.0f hours since %s. Unless they are in a "+
+			"closed month's statement, budgets are not charged for them.",
+			missing.Hours(), covered.Start.Format(time.DateOnly)))
+	}
+	return append(notes, tally.DescribeProvisional(r.book.FirstProvisional(covered.Start, covered.End))...)
+}
