@@ -4,6 +4,9 @@
 // Every sample received is stored, rejected with a reason, or covered by a retryable error. A response is 429 or 5xx if
 // and only if a retry could succeed.
 //
+// A sample that is stored after rules may have needed it is late. The distributor reports it to the rulers (late.go),
+// and package ruler/recompute says what follows. The ingesters decide which samples are too old (ingester/window.go).
+//
 // Where the specifications are silent or differ from common practice, the distributor behaves as follows:
 //
 //   - A malformed body (invalid protobuf, a symbol reference out of range, or a message of the other protocol version)

@@ -3,6 +3,10 @@
 // The files in the sources directory map the metrics and labels of exporters to the model's fields. The files in the
 // rules directory are Prometheus rule files, which read the model's series. See docs/reference/gpu-model.md.
 //
+// A built-in alert is a rule in rules/alerts.yml, or in rules/signals.yml for ports, coolant and training. Give a new
+// one an entry in docs/guides/gpu-alerts.md, a test in testdata/alerts_test.yml, and its inputs in coverage.go, from
+// which the doctor tells whether the alert can fire.
+//
 // The model is computed in steps, one for each evaluation interval. A Recorder drives each step through these stages.
 // Each is a package with its own state and its own part of the model checkpoint, and imports only the stages above it.
 //

@@ -16,13 +16,12 @@
 //
 // # Where to look
 //
-// A built-in alert is a rule in gpu/rules/alerts.yml, or in signals.yml for ports, coolant and training. It needs no
-// code here. Give a new one an entry in docs/guides/gpu-alerts.md, a test in gpu/testdata, and its inputs in
-// gpu/coverage.go, from which the doctor tells whether it can fire.
+// A built-in alert is a rule in gpu/rules, and needs no code here. Package gpu says how to add one.
 //
 // A silence is checked in alertmanager/silence.go, which decides what a tenant may create, see and expire, and which of
 // its alerts a silence matches. Evaluation ignores silences: the alerts are sent, and Alertmanager mutes them.
 //
-// A late sample is stored like any other, and its distributor reports it to a queue in the bucket (blocks/late). The
-// ruler that owns the tenant's GPU model works off that queue. Package recompute says what is computed again.
+// A late sample is stored like any other, unless it is too old for the ingesters (ingester/window.go). Its distributor
+// reports it to a queue in the bucket (blocks/late). The ruler that owns the tenant's GPU model works off that queue.
+// Package recompute says what is computed again.
 package ruler
