@@ -1,6 +1,7 @@
 package verdict_test
 
 import (
+	"strings"
 	"testing"
 	"time"
 
@@ -9,6 +10,7 @@ import (
 
 	"github.com/varvedb/varve/gpu/failure"
 	"github.com/varvedb/varve/gpu/verdict"
+	"github.com/varvedb/varve/pkg/httpapi"
 )
 
 // on returns a verdict on the node n1 between two hours.
@@ -45,4 +47,22 @@ func TestStoreKeepsOneVerdictUnderEachNumber(t *testing.T) {
 	log, err = s.Read(t.Context(), "b")
 	require.NoError(t, err)
 	require.Empty(t, log)
+}
+
+func TestCorruptVerdictIsNotAnOutage(t *testing.T) {
+	for name, content := range map[string]string{"malformed": "{corrupt", "oversized": "{}" + strings.Repeat(" ", 1<<20)} {
+		t.Run(name, func(t *testing.T) {
+			bkt := objstore.NewInMemBucket()
+			v := on(verdict.Failure, 1, 2)
+			v.Number = 1
+			require.NoError(t, verdict.NewStore(bkt).Append(t.Context(), "a", v))
+			for object := range bkt.Objects() {
+				require.NoError(t, bkt.Upload(t.Context(), object, strings.NewReader(content)))
+			}
+
+			_, err := verdict.NewStore(bkt).Read(t.Context(), "a")
+			require.Error(t, err)
+			require.Equal(t, httpapi.Internal, httpapi.StatusOf(err))
+		})
+	}
 }

@@ -63,7 +63,8 @@ func readOnce(ctx context.Context, bkt objstore.BucketReader, name string, limit
 		return nil, fmt.Errorf("read %s: %w", name, err)
 	}
 	if int64(len(data)) > limit {
-		return nil, fmt.Errorf("read %s: size exceeds limit of %d bytes", name, limit)
+		// A retry is futile. But the kind Corrupt would let callers give up on the data, which may be intact.
+		return nil, fmt.Errorf("read %s: size exceeds limit of %d bytes: %w", name, limit, series.ErrCorrupt)
 	}
 	return data, nil
 }

@@ -47,6 +47,7 @@ func (e *Error) Error() string { return e.err.Error() }
 func (e *Error) Unwrap() error { return e.err }
 
 // ErrCorrupt matches, with errors.Is, an error of kind Corrupt, even if it has since been wrapped with another kind.
+// An error can also wrap it, to get the same HTTP status without having that kind.
 var ErrCorrupt = errors.New("stored data is corrupt")
 
 // Is implements ErrCorrupt.

@@ -282,7 +282,8 @@ func TestListingDoesNotOmitUnreadableGroups(t *testing.T) {
 		w.FailGet.Store(&object)
 		expectFailure(http.StatusServiceUnavailable)
 		w.FailGet.Store(nil)
-		for _, corrupt := range []string{"{corrupt", "{}", ""} {
+		oversized := content + strings.Repeat(" ", 8<<20)
+		for _, corrupt := range []string{"{corrupt", "{}", "", oversized} {
 			store(corrupt)
 			expectFailure(http.StatusInternalServerError)
 		}
