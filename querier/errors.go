@@ -126,3 +126,9 @@ func StatusCode(err error) (code int, ok bool) {
 	}
 	return 0, false
 }
+
+// isEvaluationError reports whether the query itself has failed on its data, as with duplicate matches in a join.
+func isEvaluationError(err error) bool {
+	_, classified := StatusCode(err)
+	return !classified && !errors.As(err, new(promql.ErrStorage))
+}

@@ -86,11 +86,9 @@ func (q *Querier) EvaluatePiece(ctx context.Context, p *split.Piece) (*split.Res
 		return result, err
 	}
 
-	code, classified := StatusCode(err)
-	_, isStorage := errors.AsType[promql.ErrStorage](err)
-	isEvaluationError := !classified && !isStorage // Such as duplicate matches in a join.
+	code, _ := StatusCode(err)
 	isRejected := code == http.StatusBadRequest || code == http.StatusUnprocessableEntity
-	if isEvaluationError || isRejected {
+	if isEvaluationError(err) || isRejected {
 		return nil, &split.QueryError{Message: err.Error(), BadData: code == http.StatusBadRequest}
 	}
 	return nil, err

@@ -70,7 +70,8 @@ func (q *Querier) evaluate(ctx context.Context, query rules.Query) (promql.Matri
 }
 
 // classifyRuleError marks failures of storage and timeouts as series.Unavailable. They say nothing about the rule, so
-// they are all retryable. It marks an exceeded budget as series.Limited.
+// they are all retryable. It marks an exceeded budget as series.Limited, and gives a failed evaluation the status that
+// it has in the query API.
 func classifyRuleError(ctx context.Context, err error) error {
 	code, classified := StatusCode(err)
 	serverError := classified && code >= http.StatusInternalServerError
@@ -80,7 +81,7 @@ func classifyRuleError(ctx context.Context, err error) error {
 	if errors.Is(err, budget.ErrExceeded) {
 		return series.Errorf(series.Limited, "%w", err)
 	}
-	if isEvaluationError := !classified && !errors.As(err, new(promql.ErrStorage)); isEvaluationError {
+	if isEvaluationError(err) {
 		return httpapi.Execution.Errorf("%w", err)
 	}
 	return err
