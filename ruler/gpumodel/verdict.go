@@ -226,7 +226,7 @@ func (m *Model) checkRecomputable(
 	for steps.Len() > 0 {
 		p, err := m.recomputer.Preview(ctx, tenant, past, block.Inclusive(steps.Start, steps.End))
 		if err != nil {
-			return nil, nil, series.Errorf(series.Unavailable, "%w", err)
+			return nil, nil, err
 		}
 		switch n := (recompute.Note{MinTime: p.From, MaxTime: p.MaxTime(), Reason: p.Skipped}); {
 		case n.Reason.BackfillHelps():
