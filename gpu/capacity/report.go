@@ -616,7 +616,7 @@ func (b builder) ledgerNotes() []string {
 	if len(b.data.teams) == 0 {
 		return append(b.StatementNotes(b.charges),
 			"The ledger has no entries in this time range. If your samples begin later, choose another range, such as 14d. "+
-				"If GPUs were reporting, check the tenant, and run varve gpu doctor.")
+				"If GPUs were reporting, check that their tenant is "+b.Tenant+", and run varve gpu doctor.")
 	}
 	notes := b.coverageNotes()
 	if hours := b.data.teams.Where("ownership", "unknown").Where("state", ledger.Free).Sum() / 3600; hours >= 0.5 {

@@ -25,7 +25,11 @@ type billingCloseCmd struct {
 }
 
 func (c *billingCloseCmd) Run(e cli.Env) error {
-	return c.change(e, "close", c.Force, "Closed %s. For its bill, run varve capacity --range=%[1]s.\n")
+	command := "varve capacity --range=" + c.Month
+	if c.Tenant != "" {
+		command += " --tenant=" + c.Tenant
+	}
+	return c.change(e, "close", c.Force, fmt.Sprintf("Closed %s. For its bill, run %s.", c.Month, command))
 }
 
 type billingReopenCmd struct {
@@ -34,10 +38,10 @@ type billingReopenCmd struct {
 }
 
 func (c *billingReopenCmd) Run(e cli.Env) error {
-	return c.change(e, "reopen", c.Force, "Reopened %s. It follows the ledger and the prices again.\n")
+	return c.change(e, "reopen", c.Force, "Reopened "+c.Month+". It follows the ledger and the prices again.")
 }
 
-// change asks the server to close or reopen the month. outcome is the format of the message, and takes the month.
+// change asks the server to close or reopen the month, and prints outcome if it has.
 func (f *monthFlags) change(e cli.Env, action string, force bool, outcome string) error {
 	params := url.Values{"month": {f.Month}, "force": {strconv.FormatBool(force)}}
 	response, err := decode[struct{ Notes []string }](f.call(e.Ctx, "admin/billing/"+action, params, nil, nil))
@@ -47,6 +51,6 @@ func (f *monthFlags) change(e cli.Env, action string, force bool, outcome string
 	for _, note := range response.Data.Notes {
 		fmt.Fprintln(e.Stderr, note)
 	}
-	fmt.Fprintf(e.Stdout, outcome, f.Month)
+	fmt.Fprintln(e.Stdout, outcome)
 	return nil
 }
