@@ -7,8 +7,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/prometheus/common/model"
-
 	"github.com/varvedb/varve/gpu/capacity/billing"
 	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/gpu/failure"
@@ -48,10 +46,7 @@ type data struct {
 // wasteHasCost reports whether waste can be ranked by money, which needs a price for all of it.
 func (d *data) wasteHasCost() bool { return d.teams.Where("state", wastedStates...).Cost() > 0 }
 
-const (
-	queuedMetric = "varve:scheduler_gpus"
-	faultMetric  = "varve:gpu_fault_timestamp_seconds"
-)
+const faultMetric = "varve:gpu_fault_timestamp_seconds"
 
 // read runs the report's queries.
 func (r *Request) read(ctx context.Context, query rules.QueryFunc) (*data, error) {
@@ -114,7 +109,7 @@ func (r *Request) read(ctx context.Context, query rules.QueryFunc) (*data, error
 	d.seconds = sums(ledger.TeamSeconds, "cluster", "model", "state")
 	d.joules = sums(ledger.TeamJoules)
 	d.recorded = sums(ledger.RecordedSeconds)
-	d.queued = daily(r.queuedSeconds)
+	d.queued = daily(r.QueuedSeconds)
 	d.failures = sums(failure.MetricFailedParts, "cluster", "rack", "node", "gpu", "uuid", "model", "reason")
 
 	if d.warnings, err = rd.Wait(); err != nil {
@@ -161,12 +156,4 @@ func (r *Request) readWorkloads(rd *tally.Reader, d *data) error {
 func (r *Request) intervals() []rules.Steps {
 	all := r.WithHistory()
 	return tally.StepsOf(all.Split(append(all.Starts("day"), r.Start, r.End)))
-}
-
-// queuedSeconds returns PromQL for the GPU-seconds that each cluster's queue has waited for: the queued GPUs, summed
-// over the steps of the model, times the mean length of a step, which is the value of ledger.RecordedSeconds.
-// Averaging the queue instead would be wrong, because a step with an empty queue has no sample.
-func (r *Request) queuedSeconds(d time.Duration) string {
-	return fmt.Sprintf("%s * scalar(avg(avg_over_time(%s[%s])))",
-		r.SumOver(queuedMetric, d, []string{"cluster"}, `state="queued"`), ledger.RecordedSeconds, model.Duration(d))
 }

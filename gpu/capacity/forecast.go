@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/gpu/capacity/tally"
+	"github.com/varvedb/varve/gpu/capacity/trend"
 	"github.com/varvedb/varve/gpu/ledger"
 )
 
@@ -38,7 +39,7 @@ type Day struct {
 	Queued    float64 `json:"queued"`
 	Capacity  float64 `json:"capacity"`
 
-	index float64 // Days since the start of the history.
+	index int // Days since the start of the history.
 }
 
 func (d Day) demand() float64 { return d.Allocated + d.Queued }
@@ -61,15 +62,8 @@ type Trend struct {
 }
 
 const (
-	// A line is fitted to at most fitDays. A past forecast needs minFitDays, and at least a week to be checked against.
-	fitDays        = 91
-	minFitDays     = 14
-	minHistoryDays = minFitDays + 14
 	maxHorizonDays = 28
 	maxRunOutDays  = 730
-	// A day needs minRecorded of its hours, and minObserved of the GPUs that were observed in the week up to it.
-	minRecorded = 0.5
-	minObserved = 0.9
 )
 
 func (b builder) forecasts() []Forecast {
@@ -111,41 +105,26 @@ func (f *Forecast) own(a tally.Amounts) tally.Amounts {
 	return a.Where("cluster", f.Cluster)
 }
 
-// history converts a forecast's daily sums to GPUs. GPUs in an unknown state are neither demand nor capacity. Days with
-// unusually many such GPUs are left out, because a gap in the telemetry would look like a drop in both demand and
-// capacity.
+// history converts a forecast's daily sums to GPUs. GPUs in an unknown state are neither demand nor capacity.
 func (b builder) history(f *Forecast, seconds, recorded, queued tally.Timeline) []Day {
 	days := []Day{}
-	var observed []float64
+	var filter trend.Filter
 	for _, start := range slices.Sorted(maps.Keys(recorded)) {
 		date := time.Unix(start, 0).In(b.Start.Location())
 		// length is how many seconds of the day the ledger has recorded. GPU-seconds divided by it give average GPUs.
 		length := recorded[start].Sum()
 		own := f.own(seconds[start])
 		gpus := func(states ...string) float64 { return own.Where("state", states...).Sum() / length }
-		known := gpus(observedStates...)
-		if length < minRecorded*24*3600 || known == 0 {
-			continue
-		}
-		// Days that are left out below still enter the median, so a lasting drop is accepted from its fourth day on.
-		observed = append(observed, known)
-		lastWeek := observed[max(0, len(observed)-7):]
-		if known < minObserved*median(lastWeek) {
+		if !filter.Accepts(length, gpus(tally.ObservedStates...)) {
 			continue
 		}
 		days = append(days, Day{
 			Date: date.Format(time.DateOnly), Allocated: gpus(tally.AllocatedStates...),
-			Capacity: gpus(healthyStates...), Queued: f.own(queued[start]).Sum() / length,
-			index: math.Round(date.Sub(b.HistoryStart()).Hours() / 24),
+			Capacity: gpus(tally.HealthyStates...), Queued: f.own(queued[start]).Sum() / length,
+			index: int(math.Round(date.Sub(b.HistoryStart()).Hours() / 24)),
 		})
 	}
 	return days
-}
-
-// median needs at least one value.
-func median(values []float64) float64 {
-	sorted := slices.Sorted(slices.Values(values))
-	return (sorted[(len(sorted)-1)/2] + sorted[len(sorted)/2]) / 2
 }
 
 func (r *Request) forecastQueries(f *Forecast) map[string]string {
@@ -154,44 +133,44 @@ func (r *Request) forecastQueries(f *Forecast) map[string]string {
 	queries := map[string]string{}
 	by := []string{"cluster"}
 	if f.Model == "" {
-		queries["queued"] = r.queuedSeconds(day) + perSecond
+		queries["queued"] = r.QueuedSeconds(day) + perSecond
 	} else {
 		by = append(by, "model")
 	}
 	queries["allocated"] = r.SumOver(ledger.TeamSeconds, day, by, tally.InState(tally.AllocatedStates...)) + perSecond
-	queries["capacity"] = r.SumOver(ledger.TeamSeconds, day, by, tally.InState(healthyStates...)) + perSecond
+	queries["capacity"] = r.SumOver(ledger.TeamSeconds, day, by, tally.InState(tally.HealthyStates...)) + perSecond
 	return queries
 }
 
 // predict sets the trend and the summary from the history, which should reach up to end.
 func (f *Forecast) predict(end time.Time) {
 	days := f.History
-	if len(days) < minHistoryDays {
-		f.Summary = fmt.Sprintf("No forecast: it needs %d days of history, but has %d.", minHistoryDays, len(days))
+	if len(days) < trend.MinDays {
+		f.Summary = fmt.Sprintf("No forecast: it needs %d days of history, but has %d.", trend.MinDays, len(days))
 		return
 	}
 	last := days[len(days)-1]
-	if last.Date < end.AddDate(0, 0, -7).Format(time.DateOnly) {
+	if last.Date < end.AddDate(0, 0, -trend.MaxAgeDays).Format(time.DateOnly) {
 		f.Summary = fmt.Sprintf("No forecast: the history ends on %s.", last.Date)
 		return
 	}
 
-	line := fit(days)
-	// The horizon takes at most half of the days after the first fit, which leaves the other half for trials.
-	t := &Trend{HorizonDays: min(maxHorizonDays, (len(days)-minFitDays)/2)}
-	t.Demand = line(last.index)
-	t.PerDay = line(1) - line(0)
+	var demand []trend.Day
+	for _, d := range days {
+		demand = append(demand, trend.Day{Index: d.index, Demand: d.demand()})
+	}
+	line := trend.Fit(demand)
+	t := &Trend{Demand: line.At(last.index), PerDay: line.PerDay}
+	t.HorizonDays = min(maxHorizonDays, trend.MaxHorizon(demand, 1))
 	var capacities []float64
 	for _, d := range days[len(days)-7:] {
 		capacities = append(capacities, d.Capacity)
 	}
-	t.Capacity = median(capacities) // The median ignores a short outage.
+	t.Capacity = trend.Median(capacities) // The median ignores a short outage.
 
 	// Measure the error by forecasting each past day from what was known HorizonDays before it.
-	for known := minFitDays; known+t.HorizonDays <= len(days); known++ {
-		actual := days[known+t.HorizonDays-1]
-		pastLine := fit(days[:known])
-		t.Error += math.Abs(pastLine(actual.index) - actual.demand())
+	for known, actual := range trend.Trials(demand, t.HorizonDays, 1) {
+		t.Error += math.Abs(trend.Fit(known).At(actual[0].Index) - actual[0].Demand)
 		t.Trials++
 	}
 	t.Error /= float64(t.Trials)
@@ -241,28 +220,4 @@ func (t *Trend) span() string {
 		return t.Earliest + " or later"
 	}
 	return t.Earliest + " to " + t.Latest
-}
-
-// fit returns a line through the recent demand. Its slope is the median of the slopes between days a whole number of
-// weeks apart (the seasonal Theil-Sen estimator), so neither weekends nor a few unusual days tilt it.
-// It needs at least minFitDays days.
-func fit(days []Day) func(index float64) float64 {
-	days = days[max(0, len(days)-fitDays):]
-	var slopes []float64
-	for i, a := range days {
-		for _, b := range days[i+1:] {
-			if distance := b.index - a.index; math.Mod(distance, 7) == 0 {
-				slopes = append(slopes, (b.demand()-a.demand())/distance)
-			}
-		}
-	}
-	slope := median(slopes) // There is at least one slope: among eight days or more, two share a weekday.
-
-	// The line passes through the mean of the last two weeks, so that its level follows the current demand.
-	intercept := 0.0
-	recent := days[len(days)-minFitDays:]
-	for _, d := range recent {
-		intercept += (d.demand() - slope*d.index) / float64(len(recent))
-	}
-	return func(index float64) float64 { return intercept + slope*index }
 }

@@ -25,7 +25,7 @@ func (b builder) reliabilityMeasures(by ...string) (rows []string, measures []me
 	inventory := map[string]float64{} // In GPU-hours.
 	byModel := map[string]float64{}
 	// Unknown time is neither available nor lost, unless it belongs to a failure.
-	known := b.data.teams.Where("state", observedStates...)
+	known := b.data.teams.Where("state", tally.ObservedStates...)
 	for _, f := range b.nodeFailures {
 		known = append(known, f.losses.Where("state", ledger.Unknown)...)
 	}

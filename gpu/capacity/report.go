@@ -102,8 +102,6 @@ var (
 	wastedStates = []string{ledger.Idle, ledger.Stalled}
 	// The operator carries the states that teams do not pay for.
 	operatorStates = []string{ledger.Blocked, ledger.Free, ledger.Unavailable, ledger.Unhealthy, ledger.Unknown}
-	healthyStates  = append(slices.Clip(tally.AllocatedStates), ledger.Free)
-	observedStates = append(slices.Clip(healthyStates), ledger.Unavailable, ledger.Unhealthy)
 	allStates      = slices.Concat(tally.ChargedStates, operatorStates)
 )
 
@@ -362,7 +360,8 @@ func (b builder) fleetMeasures(by ...string) []measure {
 		return b.hours(id, title, ledger.TeamSeconds, by, groups, states...)
 	}
 	free := hours("free", "Free", ledger.Free)
-	busyShare := b.share("busyShare", "Busy share", ledger.TeamSeconds, by, groups, []string{ledger.Busy}, observedStates)
+	busyShare := b.share("busyShare", "Busy share", ledger.TeamSeconds, by, groups,
+		[]string{ledger.Busy}, tally.ObservedStates)
 	return slices.Concat(
 		[]measure{hours("total", "GPU inventory"), busyShare},
 		b.allocation(ledger.TeamSeconds, by, groups),

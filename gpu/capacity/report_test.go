@@ -20,6 +20,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/gpu/capacity/billing"
+	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/gpu/failure"
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/series"
@@ -89,7 +90,7 @@ func newLedger(t *testing.T, days int, demand func(day int) float64) (_ *store, 
 	add(func(float64) float64 { return 3600 }, ledger.RecordedSeconds)
 	add(func(d float64) float64 { return 3600 * min(100, d) }, ledger.TeamSeconds, "state", ledger.Idle, "team", hostile)
 	add(func(d float64) float64 { return 3600 * max(0, 100-d) }, ledger.TeamSeconds, "state", ledger.Free)
-	add(func(d float64) float64 { return max(0, d-100) }, queuedMetric, "state", "queued")
+	add(func(d float64) float64 { return max(0, d-100) }, tally.QueuedMetric, "state", "queued")
 	return s, start.AddDate(0, 0, days)
 }
 

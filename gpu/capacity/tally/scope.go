@@ -40,6 +40,8 @@ const (
 	MaxLength = 10 * 366 * 24 * time.Hour
 	// historyDays is how far before AsOf forecasts and CheckNames look.
 	historyDays = 182
+	// QueuedMetric has the GPUs that wait in a queue, in the state "queued".
+	QueuedMetric = "varve:scheduler_gpus"
 )
 
 // Sets of the ledger's states.
@@ -47,6 +49,8 @@ var (
 	// ChargedStates are those that teams pay for.
 	ChargedStates   = []string{ledger.Busy, ledger.Idle, ledger.Stalled}
 	AllocatedStates = append(slices.Clip(ChargedStates), ledger.Blocked)
+	HealthyStates   = append(slices.Clip(AllocatedStates), ledger.Free)
+	ObservedStates  = append(slices.Clip(HealthyStates), ledger.Unavailable, ledger.Unhealthy)
 )
 
 // Span returns the range.
@@ -99,6 +103,14 @@ func (s *Scope) SumOver(metric string, d time.Duration, by []string, matchers ..
 // Total is SumOver for the report's range.
 func (s *Scope) Total(metric string, by []string, matchers ...string) string {
 	return s.SumOver(metric, s.End.Sub(s.Start), by, matchers...)
+}
+
+// QueuedSeconds returns PromQL for the GPU-seconds that each cluster's queue has waited for: the queued GPUs, summed
+// over the steps of the model, times the mean length of a step, which is the value of ledger.RecordedSeconds.
+// Averaging the queue instead would be wrong, because a step with an empty queue has no sample.
+func (s *Scope) QueuedSeconds(d time.Duration) string {
+	return fmt.Sprintf("%s * scalar(avg(avg_over_time(%s[%s])))",
+		s.SumOver(QueuedMetric, d, []string{"cluster"}, `state="queued"`), ledger.RecordedSeconds, model.Duration(d))
 }
 
 // Peak returns PromQL for the largest sample in the report's range.
