@@ -29,6 +29,7 @@ var layerings = []string{
 		"gpu/allocation > gpu/inventory > gpu/output > gpu/source",
 	"gpu/capacity > gpu/capacity/runs gpu/capacity/spending > gpu/capacity/billing > " +
 		"gpu/capacity/org > gpu/capacity/tally",
+	"gpu/capacity > gpu/capacity/purchase > gpu/capacity/billing gpu/capacity/trend",
 	"admin/exporter > admin/backup admin/importer admin/inventory",
 	"gpu/gputest > gpu",
 	"ingester/rpc > ingester > ingester/shipper ingester/memory > " +

@@ -35,6 +35,19 @@ func (b builder) months() *Table {
 	return b.withPlacements(t, by, all)
 }
 
+// billByMonth makes the costs in a quarter's table of teams the sums of the monthly bills. Rounding the quarter's cost
+// only once could differ by a cent.
+func (b builder) billByMonth(teams *Table) {
+	cost := slices.IndexFunc(teams.Columns, func(c Column) bool { return c.ID == "cost" })
+	if b.LastMonth == "" || cost < 0 {
+		return
+	}
+	bills := b.charges.TeamBills()
+	for _, row := range teams.Rows {
+		row[cost] = tally.Cell(bills[row[0].(string)])
+	}
+}
+
 func (b builder) corrections() *Table {
 	ofLedger := []string{"cluster", "team", "model", "state", billing.CauseLabel}
 	by := slices.Concat([]string{"month", "day"}, ofLedger, []string{"payer"})

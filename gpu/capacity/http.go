@@ -16,6 +16,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/gpu/capacity/billing"
+	"github.com/varvedb/varve/gpu/capacity/purchase"
 	"github.com/varvedb/varve/gpu/capacity/runs"
 	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/pkg/fair"
@@ -234,6 +235,12 @@ func (h *Handler) report(ctx context.Context, req Request) (*Report, error) {
 		return h.reportOfBudgets(ctx, req)
 	case growthTable:
 		return h.reportOfGrowth(ctx, req)
+	case purchaseTable:
+		plan, err := purchase.Make(ctx, h.opts.Query, req.Book, req.purchase)
+		if err != nil {
+			return nil, err
+		}
+		return req.reportOfPlan(plan), nil
 	case runsTable:
 		page, err := runs.List(ctx, h.opts.Bucket, h.opts.Query, req.Book, req.runs, req.limit)
 		if err != nil {

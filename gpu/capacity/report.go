@@ -12,6 +12,7 @@ import (
 	"github.com/prometheus/common/model"
 
 	"github.com/varvedb/varve/gpu/capacity/billing"
+	"github.com/varvedb/varve/gpu/capacity/purchase"
 	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/gpu/failure"
 	"github.com/varvedb/varve/gpu/ledger"
@@ -50,6 +51,8 @@ type Report struct {
 	Summary   []Figure   `json:"summary"`
 	Tables    []*Table   `json:"tables"`
 	Forecasts []Forecast `json:"forecasts"`
+	// Purchase is set only with the table of that name.
+	Purchase *purchase.Plan `json:"purchase,omitempty"`
 	// Notes say what the figures lack or assume.
 	Notes []string `json:"notes"`
 }
@@ -219,7 +222,7 @@ func (b builder) only(tables []*Table) (*Table, error) {
 		}
 		ids = append(ids, t.ID)
 	}
-	ids = append(ids, budgetsTable, growthTable, runsTable)
+	ids = append(ids, budgetsTable, growthTable, purchaseTable, runsTable)
 	return nil, fmt.Errorf("table must be one of %s or %s, got %q", strings.Join(ids, ", "), focusTable, b.Table)
 }
 
@@ -416,6 +419,7 @@ func (b builder) teams() *Table {
 	more := slices.Concat(b.efficiency(b.teamUsage, teamUsage, by...), b.energyMeasures(by), b.correctionsOf(by...))
 	owed := allocated(b.charges.Owed, by)
 	t := b.owners("teams", ledger.TeamSeconds, by, allocated(b.data.teams, by), owed, more...)
+	b.billByMonth(t)
 	t.Note = "Teams pay for busy, idle and stalled time, and waste the last two. The operator carries blocked time."
 	if slices.ContainsFunc(t.Rows, func(row []any) bool { return row[0] == "" }) {
 		t.Note += " The row without a team has the time that no exporter attributes to one, and the energy of free GPUs."
@@ -527,14 +531,14 @@ func (b builder) offenders() *Table {
 	return t
 }
 
-// periods returns a row for each day, week or month, beginning with the first that has any time in the ledger.
+// periods returns a row for each period, beginning with the first that has any time in the ledger.
 func (b builder) periods() *Table {
 	t := &Table{
 		ID: "periods", Title: "By " + b.Period, Rows: [][]any{},
 		Columns: []Column{{ID: "period", Title: "From"}, {ID: "status", Title: "Status"}},
 		Note:    "The queries give a row when they are evaluated at its end, with a range as long as the row.",
 	}
-	daysIn := map[string]int{"day": 1, "week": 7, "month": 30}
+	daysIn := map[string]int{"day": 1, "week": 7, "month": 30, "quarter": 91}
 	length := time.Duration(daysIn[b.Period]) * 24 * time.Hour
 	for _, state := range allStates {
 		query := b.SumOver(ledger.TeamSeconds, length, nil, tally.InState(state)) + " / 3600"

@@ -44,6 +44,8 @@ func TestParseRequest(t *testing.T) {
 		"start=2026-09-06&end=2026-09-07&timezone=America/Santiago": "2026-09-06T01:00:00-03:00 " +
 			"2026-09-07T00:00:00-03:00 day",
 
+		"range=2026-Q5":      "range must be",
+		"range=2027-Q1":      "start must be in the past",
 		"range=yesterday":    "range must be",
 		"timezone=Mars":      "timezone must be",
 		"start=monday":       "start: invalid time",

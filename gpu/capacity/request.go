@@ -20,6 +20,7 @@ import (
 
 	"github.com/varvedb/varve/gpu/capacity/billing"
 	"github.com/varvedb/varve/gpu/capacity/org"
+	"github.com/varvedb/varve/gpu/capacity/purchase"
 	"github.com/varvedb/varve/gpu/capacity/runs"
 	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/pkg/cliutil"
@@ -42,7 +43,7 @@ type Settings struct {
 // Request describes a report.
 type Request struct {
 	billing.Book
-	Period string // day, week or month.
+	Period string // day, week, month or quarter.
 	Table  string // The ID of the only table to build, or empty for the usual ones.
 
 	energyPrice float64
@@ -50,6 +51,7 @@ type Request struct {
 	byCost      bool // Sort teams, users and workloads by their cost instead of their waste.
 	limit       int  // The most rows in a table, or 0 for all.
 	runs        runs.Options
+	purchase    purchase.Options
 	department  string // It limits the tables budgets and growth.
 }
 
@@ -92,6 +94,13 @@ func ParseRequest(params url.Values, defaults Settings, now time.Time) (r Reques
 	if err := r.parseRows(params); err != nil {
 		return r, err
 	}
+	if r.Table == purchaseTable {
+		if r.purchase, err = purchase.ParseOptions(params, r.AsOf); err != nil {
+			return r, err
+		}
+	} else if purchase.HasOptions(params) {
+		return r, errors.New("a date, a share and a purchase price apply only to the table purchase")
+	}
 
 	r.Period = params.Get("period")
 	switch {
@@ -99,8 +108,8 @@ func ParseRequest(params url.Values, defaults Settings, now time.Time) (r Reques
 		r.Period = "month"
 	case r.Period == "":
 		r.Period = "day"
-	case !slices.Contains([]string{"day", "week", "month"}, r.Period):
-		return r, fmt.Errorf("period must be day, week or month, got %q", r.Period)
+	case !slices.Contains([]string{"day", "week", "month", "quarter"}, r.Period):
+		return r, fmt.Errorf("period must be day, week, month or quarter, got %q", r.Period)
 	}
 	if text := params.Get("energy_price"); text != "" {
 		if r.energyPrice, err = billing.ParsePrice(text); err != nil {
@@ -160,10 +169,12 @@ func (r *Request) parseRange(params url.Values) error {
 
 	// A month such as 2026-11 becomes a date with this suffix.
 	firstDay, monthErr := tally.ParseDate(name+"-01", r.Now.Location())
+	quarter, isQuarter := parseQuarter(name, r.Now.Location())
 	switch {
 	case monthErr == nil:
-		r.Start, r.End = firstDay, tally.MonthOf(firstDay).End
-		r.Month = name
+		r.setPeriod(firstDay, "month")
+	case isQuarter:
+		r.setPeriod(quarter, "quarter")
 	case name != "" && !isDuration:
 		if err := r.parseRelativeRange(name); err != nil {
 			return err
@@ -192,20 +203,37 @@ func (r *Request) parseRange(params url.Values) error {
 // parseRelativeRange reads a range such as this-week or last-month.
 func (r *Request) parseRelativeRange(name string) error {
 	which, period, _ := strings.Cut(name, "-")
-	if (which != "this" && which != "last") || !slices.Contains([]string{"day", "week", "month", "year"}, period) {
-		return fmt.Errorf("range must be a duration such as 7d, a month such as 2026-11, or this- or last- "+
-			"followed by day, week, month or year, got %q", name)
+	isPeriod := slices.Contains([]string{"day", "week", "month", "quarter", "year"}, period)
+	if (which != "this" && which != "last") || !isPeriod {
+		return fmt.Errorf("range must be a duration such as 7d, a month such as 2026-11, a quarter such as 2026-Q4, or "+
+			"this- or last- followed by day, week, month, quarter or year, got %q", name)
 	}
-	current := tally.PeriodStart(r.Now, period)
-	r.Start, r.End = current, r.Now
+	within := r.Now
 	if which == "last" {
-		r.Start = tally.PeriodStart(current.Add(-time.Hour), period)
-		r.End = current
+		within = tally.PeriodStart(r.Now, period).Add(-time.Hour)
 	}
-	if period == "month" {
+	r.setPeriod(within, period)
+	return nil
+}
+
+// parseQuarter returns the first day of a quarter such as 2026-Q4.
+func parseQuarter(name string, location *time.Location) (time.Time, bool) {
+	year, number, _ := strings.Cut(strings.ToUpper(name), "-Q")
+	firstMonths := map[string]string{"1": "01", "2": "04", "3": "07", "4": "10"}
+	firstDay, err := tally.ParseDate(year+"-"+firstMonths[number]+"-01", location)
+	return firstDay, err == nil
+}
+
+// setPeriod sets the range to the period of t. Months and quarters keep the bounds with which they were billed.
+func (r *Request) setPeriod(t time.Time, period string) {
+	span := tally.PeriodOf(t, period)
+	r.Start, r.End = span.Start, span.End
+	if period == "month" || period == "quarter" {
 		r.Month = r.Start.Format(billing.MonthFormat)
 	}
-	return nil
+	if period == "quarter" {
+		r.LastMonth = r.End.Add(-time.Hour).Format(billing.MonthFormat)
+	}
 }
 
 // parseBounds reads start and end. length is the value of the parameter range, if that is set.

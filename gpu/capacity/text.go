@@ -60,6 +60,9 @@ func (r *Report) WriteText(out io.Writer, width int, queries bool) error {
 func (r *Report) writeTableAsText(out io.Writer, width int, queries bool) error {
 	w := &textWriter{width: width, showQueries: queries}
 	r.writeHeading(w)
+	if r.Purchase != nil {
+		w.section(r.Purchase.Summary)
+	}
 	t := *r.Tables[0]
 	t.Warnings = nil // The heading, just above, has them among the report's notes.
 	r.writeTable(w, &t)

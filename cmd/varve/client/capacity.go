@@ -15,11 +15,11 @@ import (
 )
 
 type capacityCmd struct {
-	Range    string           `xor:"start" placeholder:"RANGE" help:"A duration up to the end, such as 7d, a month such as 2026-11, or this- or last- followed by day, week, month or year, such as last-week. Weeks start on Monday. A report covers whole hours."`
+	Range    string           `xor:"start" placeholder:"RANGE" help:"A duration up to the end, such as 7d, a month such as 2026-11, a quarter such as 2026-Q4, or this- or last- followed by day, week, month, quarter or year, such as last-week. Weeks start on Monday. A report covers whole hours."`
 	Start    cliutil.TimeFlag `xor:"start" placeholder:"TIME" help:"Start of the report: a date, an RFC 3339 timestamp, Unix seconds, or a duration relative to now such as -7d. Defaults to 30 days before the end."`
 	End      cliutil.TimeFlag `placeholder:"TIME" help:"End of the report, in the same formats. A date stands for the start of that day. Defaults to now. The forecast is made as of this flag, whatever --range is."`
 	Timezone string           `placeholder:"ZONE" help:"Time zone of dates, days and months. Defaults to the server's --capacity.timezone."`
-	Period   string           `placeholder:"NAME" help:"Length of the rows over time: day, week or month."`
+	Period   string           `placeholder:"NAME" help:"Length of the rows over time: day, week, month or quarter."`
 	Cluster  string           `placeholder:"NAME" help:"Report on one cluster only."`
 	Team     string           `placeholder:"NAME" help:"Report on one team only."`
 
@@ -32,12 +32,13 @@ type capacityCmd struct {
 	EnergyPrice string   `placeholder:"PRICE" help:"Price of a kWh. Defaults to the server's --capacity.energy-price."`
 	Currency    string   `placeholder:"NAME" help:"Currency of the prices."`
 
-	Format string `enum:"auto,text,json,html,csv" default:"auto" help:"Output format. One of: ${enum}. The default is text, or CSV with --table. HTML is a self-contained web page with charts."`
-	Table  string `placeholder:"NAME" help:"Print all rows of one table, as CSV, JSON or text: teams, months, corrections, budgets, growth for the workloads of a team or department that grew most, users, workloads, oversized for those that fit a smaller MIG profile, tokens, goodput, failures, unexplained, maintenance, offenders, causes, availability, models, racks, clusters, reconciliation, periods, or focus for FinOps FOCUS 1.2. The table runs lists jobs, and prints only as many as --limit, which defaults to 20 in text."`
+	Format string `enum:"auto,text,json,html,csv" default:"auto" help:"Output format. One of: ${enum}. The default is text, or CSV with any --table but purchase. HTML is a self-contained web page with charts."`
+	Table  string `placeholder:"NAME" help:"Print all rows of one table, as CSV, JSON or text: teams, months, corrections, budgets, growth for the workloads of a team or department that grew most, users, workloads, oversized for those that fit a smaller MIG profile, tokens, goodput, failures, unexplained, maintenance, offenders, causes, availability, models, racks, clusters, reconciliation, periods, or focus for FinOps FOCUS 1.2. The table purchase plans how many GPUs to buy. The table runs lists jobs, and prints only as many as --limit, which defaults to 20 in text."`
 	PromQL bool   `name:"promql" help:"Show the query behind each figure. JSON and HTML always include them."`
 	Width  int    `placeholder:"N" help:"Width of the text in characters. Wider tables are printed in parts. Defaults to the terminal's width, or else 80."`
 
-	Runs runFlags `embed:""`
+	Runs     runFlags      `embed:""`
+	Purchase purchaseFlags `embed:""`
 
 	serverFlags
 }
@@ -54,6 +55,13 @@ type runFlags struct {
 	Offset    int    `placeholder:"N" help:"Number of runs to skip."`
 }
 
+// purchaseFlags apply only to --table=purchase.
+type purchaseFlags struct {
+	Date          string   `placeholder:"DATE" help:"With --table=purchase, the date on which the GPUs are needed. Defaults to 90 days from now, or as far as the history allows."`
+	Share         string   `placeholder:"SHARE" help:"With --table=purchase, the share of hours that are to have no queue, from 50% to 100%. Defaults to 95%."`
+	PurchasePrice []string `sep:"none" placeholder:"[MODEL=]PRICE" help:"With --table=purchase, the price of buying one GPU, with models as in --price. Can be repeated. Without it, the plan has the cost of a year of GPU-hours."`
+}
+
 func (*capacityCmd) Help() string {
 	return `Examples:
 
@@ -61,6 +69,7 @@ func (*capacityCmd) Help() string {
 	varve capacity --range=last-month --timezone=Asia/Tokyo --price=H100=2.50 --price=1.20 --format=html > report.html
 	varve capacity --range=7d --team=robotics --sort=cost
 	varve capacity --range=7d --table=runs --user=ada --sort=goodput --order=asc --format=text
+	varve capacity --table=purchase --date=2027-06-01 --share=95% --purchase-price=H100=28000
 	varve capacity --range=2026-11 --table=focus > focus.csv`
 }
 
@@ -86,7 +95,7 @@ func (c *capacityCmd) outputFormat() (string, error) {
 	oneTable := c.Table != ""
 	switch c.Format {
 	case "auto":
-		if oneTable {
+		if oneTable && c.Table != "purchase" { // A plan is for people to read.
 			return "csv", nil
 		}
 		return "text", nil
@@ -134,6 +143,9 @@ func (c *capacityCmd) Run(e cli.Env) error {
 		"promql":       {strconv.FormatBool(c.PromQL)},
 		"width":        {strconv.Itoa(cmp.Or(c.Width, terminalWidth(e.Stdout)))},
 	}
+	params.Set("date", c.Purchase.Date)
+	params.Set("share", c.Purchase.Share)
+	params["purchase_price"] = c.Purchase.PurchasePrice
 	if format == "csv" {
 		params.Set("format", "json") // The server's CSV lacks the notes.
 	}

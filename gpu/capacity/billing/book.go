@@ -21,7 +21,8 @@ import (
 // then ReadCharges for a report, or else Close or Reopen.
 type Book struct {
 	tally.Scope
-	Month      string // Set if the range names a month.
+	Month      string // Set if the range names a month, or to the first month of a quarter.
+	LastMonth  string // Set if the range names a quarter.
 	Prices     Prices
 	Currency   string
 	IsEstimate bool // The request has its own prices, so statements do not apply.

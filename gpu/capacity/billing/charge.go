@@ -51,6 +51,22 @@ type Charges struct {
 	unlisted map[string]bool // The teams that the organization file lacks on any of their days.
 }
 
+// TeamBills returns the sum of each team's monthly bills, each of which is rounded to cents.
+func (d *Charges) TeamBills() map[string]float64 {
+	type teamMonth struct{ team, month string }
+	costs := map[teamMonth]float64{}
+	for _, c := range d.All {
+		for team, seconds := range c.Seconds.Where("state", tally.ChargedStates...).Groups("team") {
+			costs[teamMonth{team, c.Month}] += seconds.Cost()
+		}
+	}
+	bills := map[string]float64{}
+	for of, cost := range costs {
+		bills[of.team] = math.Round(100*bills[of.team]+math.Round(100*cost)) / 100
+	}
+	return bills
+}
+
 // ReadCharges returns the charges of the range. With daily set, none is longer than a day. Whole days of closed months
 // come from their statements, and the remaining time from the ledger. A range has a month's corrections if it has the
 // start of that month.
@@ -174,7 +190,8 @@ func (bk *Book) readStatements(ctx context.Context, query rules.QueryFunc, d *Ch
 		}
 	}
 	for _, s := range bk.statements {
-		if s.Month == bk.Month && s.Currency != bk.Currency {
+		isNamed := s.Month >= bk.Month && s.Month <= cmp.Or(bk.LastMonth, bk.Month)
+		if isNamed && s.Currency != bk.Currency {
 			return nil, series.Errorf(series.Invalid, "%s was closed in %s; ask for that currency, or give prices in %s",
 				s.Month, s.Currency, bk.Currency)
 		}

@@ -380,7 +380,7 @@ func (bk Book) reopen(ctx context.Context, query rules.QueryFunc, force bool) (*
 	return &statement{Month: bk.Month, Reopened: true}, nil
 }
 
-// alignMonth gives a range that names a month the bounds with which that month is billed, so that no time zone changes
+// alignMonth gives a month or a quarter the bounds with which its months are billed, so that no time zone changes
 // a bill. A range that can have corrections starts with a whole billed day, because the ledger would give a part of
 // that day with its corrections already in it. alignMonth reports whether the range has changed.
 func (bk *Book) alignMonth() bool {
@@ -390,7 +390,10 @@ func (bk *Book) alignMonth() bool {
 		if next, _ := s.openMonth(location); next == bk.Month {
 			bk.Start = s.End.In(location)
 		} else if s.Month == bk.Month {
-			bk.Start, bk.End = s.Start.In(location), s.End.In(location)
+			bk.Start = s.Start.In(location)
+		}
+		if s.Month == cmp.Or(bk.LastMonth, bk.Month) {
+			bk.End = s.End.In(location)
 		}
 		i := slices.IndexFunc(s.Days, func(day billedDay) bool { return day.Has(bk.Start) })
 		// Corrections of s belong to later months, so only a range that extends past s could count a correction twice.

@@ -1,0 +1,68 @@
+package capacity
+
+import (
+	"math"
+	"slices"
+	"time"
+
+	"github.com/varvedb/varve/gpu/capacity/purchase"
+	"github.com/varvedb/varve/gpu/capacity/tally"
+)
+
+const purchaseTable = "purchase"
+
+// reportOfPlan returns a report that has only the table of a purchase plan. Its range is the plan's history.
+func (r Request) reportOfPlan(plan *purchase.Plan) *Report {
+	r.Start, r.End = plan.History.Start, plan.History.End
+	t := tableOfPlan(plan)
+	t.IsEstimate = r.IsEstimate
+	return &Report{
+		Start: r.Start, End: r.End, Timezone: r.Start.Location().String(), Period: r.Period, Currency: r.Currency,
+		AsOf: r.AsOf.Truncate(time.Second), ProvisionalFrom: r.FirstProvisional(r.Start, r.End), IsEstimate: r.IsEstimate,
+		Findings: []Finding{}, Summary: []Figure{}, Forecasts: []Forecast{}, Tables: []*Table{t}, Purchase: plan,
+		Notes: append([]string{}, slices.Concat(r.DescribeEstimate(), plan.Notes)...),
+	}
+}
+
+func tableOfPlan(plan *purchase.Plan) *Table {
+	t := &Table{
+		ID: purchaseTable, Title: "Purchase plan", Rows: make([][]any, len(plan.Lines)), TotalRows: len(plan.Lines),
+		Note: "Low and high add the largest error that the method has made in its trials on this site's past, equally " +
+			"far ahead. The error is their mean, in GPUs. The latest date that can be planned is " + plan.LatestDate + ".",
+	}
+	add := func(c Column, cell func(purchase.Line) any) {
+		t.Columns = append(t.Columns, c)
+		for i, l := range plan.Lines {
+			t.Rows[i] = append(t.Rows[i], cell(l))
+		}
+	}
+	text := func(id string, value func(purchase.Line) string) {
+		add(Column{ID: id, Title: titleOf(id)}, func(l purchase.Line) any { return value(l) })
+	}
+	number := func(id, title, unit string, value func(purchase.Line) float64) {
+		add(Column{ID: id, Title: title, Unit: unit}, func(l purchase.Line) any { return tally.Cell(value(l)) })
+	}
+	withRange := func(id, title, unit string, value func(purchase.Line) purchase.Range) {
+		number(id, title, unit, func(l purchase.Line) float64 { return value(l).Value })
+		number(id+"Low", titleOf(id)+", low", unit, func(l purchase.Line) float64 { return value(l).Low })
+		number(id+"High", titleOf(id)+", high", unit, func(l purchase.Line) float64 { return value(l).High })
+	}
+
+	text("cluster", func(l purchase.Line) string { return l.Cluster })
+	text("model", func(l purchase.Line) string { return l.Model })
+	text("waste", func(l purchase.Line) string { return map[bool]string{true: "today", false: "none"}[l.HasWaste] })
+	number("owned", "Owned", unitCount, func(l purchase.Line) float64 { return l.Owned })
+	withRange("needed", "Needed", unitCount, func(l purchase.Line) purchase.Range { return l.Needed })
+	withRange("buy", "Buy", unitCount, purchase.Line.Buy)
+	if slices.ContainsFunc(plan.Lines, func(l purchase.Line) bool { return !math.IsNaN(l.Price) }) {
+		per := map[string]string{"year": " per year"}[plan.CostPer]
+		number("price", "GPU price"+per, unitCurrency, func(l purchase.Line) float64 { return l.Price })
+		withRange("cost", "Cost"+per, unitCurrency, purchase.Line.Cost)
+	}
+	number(availabilityID, "Availability", unitRatio, func(l purchase.Line) float64 { return l.Availability })
+	number("error", "Error", unitCount, func(l purchase.Line) float64 { return l.Error })
+	number("trials", "Trials", unitCount, func(l purchase.Line) float64 { return l.Trials })
+	text("method", func(l purchase.Line) string { return l.Method })
+	text("bound", func(l purchase.Line) string { return map[bool]string{true: "lower"}[l.IsLowerBound] })
+	return t
+}
