@@ -100,7 +100,6 @@ func TestPurchasePlan(t *testing.T) {
 		require.Contains(t, serve(t, h, http.MethodGet, planForJune+"&format=text&width=200"), summary)
 		require.Contains(t, serve(t, h, http.MethodGet, planForJune+"&format=csv"),
 			"\neast,H100,today,100,122,122,122,22,22,22,26280,578160,578160,578160,0.95,0,28,last month,\n")
-		t.Log(serve(t, h, http.MethodGet, planForJune+"&format=text"))
 	})
 	t.Run("misspelled purchase price", func(t *testing.T) {
 		require.Equal(t, []string{`The purchase price of "H10" matches no GPU. The models are A100, H100.`},

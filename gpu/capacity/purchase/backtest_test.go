@@ -20,7 +20,8 @@ import (
 
 // These tests print the figures of benchmarks/results/operations.md.
 
-var horizons = []int{7, 28, 56}
+// Half a year is too short to support a plan for two months ahead and then to check it.
+var horizons = []int{7, 28}
 
 // score adds up the outcomes of plans. The errors are in GPUs.
 type score struct {
