@@ -102,7 +102,7 @@ func periodsOf(chart *org.Chart, at time.Time) (periods []string) {
 // no departments. Read ignores book.Start and book.Cluster, and loads the statements itself.
 func Read(ctx context.Context, bkt objstore.Bucket, query rules.QueryFunc, book billing.Book) (*Overview, error) {
 	cal := newCalendar(book.End, book.Now)
-	book.Cluster, book.Month, book.PerGPU = "", "", false
+	book.Cluster, book.Month, book.LastMonth, book.PerGPU = "", "", "", false
 	book.Start = cal.earliest(periodsOf(book.Organization, cal.last))
 	if err := book.Load(ctx, bkt); err != nil {
 		return nil, err
