@@ -347,6 +347,34 @@ func TestProjectionFollowsAPlannedMove(t *testing.T) {
 	assert.Equal(t, []string{"d||720|912", "d|a|720|1488"}, s.rows("budgets", "", "department team spent projected"))
 }
 
+func TestClosedMonthKeepsItsDepartment(t *testing.T) {
+	const file = "teams: [{from: 2026-01-01, team: a, department: %s}]\n" +
+		"departments: [{from: 2026-01-01, department: old, budget: 1000, per: year}]"
+	s := newBudgetSite(t, "UTC", flatPrice, fmt.Sprintf(file, "old"))
+	s.run("01-01", "03-16")
+	s.hold("01-01", "03-16", always(1), teamA)
+	s.request(ClosePath+"?month=2026-01", http.StatusOK)
+	var err error
+	s.settings.Organization, err = org.Parse(fmt.Appendf(nil, file, "new"), s.location)
+	require.NoError(t, err)
+	assert.Equal(t, []string{"old|1488|1488|2026-01-21", "new|720|1488|"},
+		s.rows("budgets", "", "department spent projected runsOut")[:2])
+}
+
+func TestSpentAddsUpRoundedBills(t *testing.T) {
+	s := newBudgetSite(t, "UTC", "- {from: 2026-01-01, price: 1.004}", `
+teams:
+  - {from: 2026-01-01, team: a, department: d, budget: 9, per: quarter}
+  - {from: 2026-01-01, team: b, department: d, budget: 9, per: quarter}
+departments: [{from: 2026-01-01, department: d, budget: 6, per: quarter}]`)
+	s.run("01-01", "04-01")
+	for _, day := range []string{"01-05", "02-05", "03-05"} {
+		s.hold(day, day+" 01:00", always(1), "team=a state=busy")
+		s.hold(day, day+" 01:00", always(1), "team=b state=busy")
+	}
+	assert.Equal(t, []string{"|6|on track", "a|3|on track", "b|3|on track"}, s.rows("budgets", "", "team spent status"))
+}
+
 func TestUsualDay(t *testing.T) {
 	s := newBudgetSite(t, "UTC", flatPrice+"\n- {from: 2026-03-16, model: H100, price: 10}", oneBudget)
 	s.run("01-01", "03-17")

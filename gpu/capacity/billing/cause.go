@@ -82,7 +82,7 @@ func (bk *Book) addCauses(ctx context.Context, query rules.QueryFunc, pending []
 		bySeries := unbilledChanges(changes[i], bk.lastStatement().Number)
 		pending[i].Lines = nil
 		for _, l := range day.Lines {
-			byCause := bySeries[labels.FromMap(l.Labels).String()]
+			byCause := bySeries[labels.FromMap(l.Labels.pairs()).String()]
 			pending[i].Lines = append(pending[i].Lines, l.splitByCause(byCause)...)
 		}
 	}

@@ -9,9 +9,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/prometheus/common/model"
-	"github.com/prometheus/prometheus/model/labels"
-
 	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/cliutil"
@@ -25,12 +22,20 @@ import (
 // that is closed.
 
 // Charge holds the teams' GPU time during a span in which no price changes and no team moves. Every bill is a sum of
-// charges. The amounts have the labels DepartmentLabel and CostCenterLabel.
+// charges.
 type Charge struct {
 	tally.Span
 	Seconds tally.Amounts
 	bill
 	IsCorrection bool
+
+	placements placements
+}
+
+// Placement returns where a team belonged during the charge.
+func (c *Charge) Placement(team string) (department, costCenter string) {
+	p := c.placements[team]
+	return p.Department, p.CostCenter
 }
 
 // bill is the month in which a charge is billed.
@@ -69,10 +74,32 @@ func (d *Charges) TeamBills() map[string]float64 {
 
 // ReadCharges returns the charges of the range. With daily set, none is longer than a day. Whole days of closed months
 // come from their statements, and the remaining time from the ledger. A range has a month's corrections if it has the
-// start of that month.
+// start of that month. The amounts have the labels DepartmentLabel and CostCenterLabel.
 //
 // The charges tell which prices matter, so call ReadCharges before ReadPriced, CostQuery and DescribePrices.
-func (bk *Book) ReadCharges(ctx context.Context, query rules.QueryFunc, daily bool) (_ *Charges, err error) {
+func (bk *Book) ReadCharges(ctx context.Context, query rules.QueryFunc, daily bool) (*Charges, error) {
+	d, err := bk.ReadOwed(ctx, query, daily)
+	if err != nil {
+		return nil, err
+	}
+	if d.Used, err = bk.readClosedUse(ctx, query, d); err != nil {
+		return nil, err
+	}
+	for _, c := range d.All {
+		c.placements.place(c.Seconds, d.unlisted)
+		d.Owed = append(d.Owed, c.Seconds...)
+		if isFromLedger := c.Number == 0 && !c.IsCorrection; isFromLedger {
+			d.Used = append(d.Used, c.Seconds...)
+		}
+	}
+	bk.products = productsOf(slices.Concat(d.Owed, d.Used))
+	bk.spans = bk.priceSpans()
+	return d, nil
+}
+
+// ReadOwed is the part of ReadCharges that is cheap enough for a year of days. It sets only All and Warnings, and
+// adds no labels.
+func (bk *Book) ReadOwed(ctx context.Context, query rules.QueryFunc, daily bool) (_ *Charges, err error) {
 	d := &Charges{unlisted: map[string]bool{}}
 	var billed []tally.Span
 	// PerGPU means that the credential cannot read the sums by team, and so cannot read statements either.
@@ -92,40 +119,27 @@ func (bk *Book) ReadCharges(ctx context.Context, query rules.QueryFunc, daily bo
 		bounds = append(bounds, day.Start, day.End)
 	}
 
-	var unbilled []*Charge
+	isBilled := func(s tally.Span) bool { return slices.ContainsFunc(billed, s.Overlaps) }
+	unbilled := slices.DeleteFunc(bk.Span().Split(bounds), isBilled)
+	seconds := tally.Timeline{}
 	rd := tally.NewReader(ctx, query)
 	by := strings.Fields("cluster team model state ownership")
-	for _, s := range bk.Span().Split(bounds) {
-		if slices.ContainsFunc(billed, s.Overlaps) {
-			continue
-		}
-		c := &Charge{Span: s, bill: bk.billOf(s.Start)}
-		unbilled = append(unbilled, c)
-		rd.Go(func() error { return bk.readSpans(rd, &c.Seconds, []tally.Span{s}, ledger.TeamSeconds, by) })
+	for _, steps := range tally.StepsOf(unbilled) {
+		rd.StartTimeline(seconds, bk.SumOver(ledger.TeamSeconds, time.Duration(steps.Interval)*time.Millisecond, by), steps)
 	}
 	if d.Warnings, err = rd.Wait(); err != nil {
 		return nil, err
 	}
 
-	for _, c := range unbilled {
-		bk.placementsDuring(c.Span).place(c.Seconds, d.unlisted)
-		d.Used = append(d.Used, c.Seconds...)
+	for _, s := range unbilled {
+		c := &Charge{Span: s, Seconds: seconds[s.Start.Unix()], bill: bk.billOf(s.Start), placements: bk.placementsDuring(s)}
+		bk.SetPrices(c.Seconds, s.Start)
+		d.All = append(d.All, c)
 	}
-	d.All = append(d.All, unbilled...)
 	slices.SortStableFunc(d.All, func(a, b *Charge) int {
 		return cmp.Or(strings.Compare(a.Month, b.Month), a.Start.Compare(b.Start))
 	})
-	for _, c := range d.All {
-		d.Owed = append(d.Owed, c.Seconds...)
-	}
-	bk.products = productsOf(slices.Concat(d.Owed, d.Used))
-	bk.spans = bk.priceSpans()
 	return d, nil
-}
-
-// ReadOwed returns the charges of the range, none of which is longer than a day. It sets only All and Warnings.
-func (bk *Book) ReadOwed(ctx context.Context, query rules.QueryFunc) (*Charges, error) {
-	return bk.ReadCharges(ctx, query, true)
 }
 
 // billOf returns the month in which the ledger's entries at t are billed. A closed month keeps its bounds in any time
@@ -150,14 +164,7 @@ func (bk *Book) billOf(t time.Time) bill {
 
 // ReadPriced appends the seconds of a metric in the range, with their prices.
 func (bk *Book) ReadPriced(rd *tally.Reader, dst *tally.Amounts, metric string, by []string, matchers ...string) error {
-	return bk.readSpans(rd, dst, bk.spans, metric, by, matchers...)
-}
-
-// readSpans appends the seconds of a metric in each span, with the prices at the span's start.
-func (bk *Book) readSpans(
-	rd *tally.Reader, dst *tally.Amounts, spans []tally.Span, metric string, by []string, matchers ...string,
-) error {
-	for _, s := range spans {
+	for _, s := range bk.spans {
 		first := len(*dst)
 		if err := rd.Instant(dst, bk.SumOver(metric, s.Length(), by, matchers...), s.End); err != nil {
 			return err
@@ -167,26 +174,29 @@ func (bk *Book) readSpans(
 	return nil
 }
 
+// chargeOf returns the visible part of a day that was billed in some currency, without its bill.
+func (bk *Book) chargeOf(day billedDay, currency string, reader *lineReader) *Charge {
+	c := &Charge{Span: day.Span, Seconds: reader.visible(day.Lines), placements: day.Placements}
+	if c.placements == nil {
+		c.placements = bk.placementsDuring(day.Span)
+	}
+	if currency != bk.Currency {
+		for i := range c.Seconds {
+			// Currencies are never converted. NaN keeps the hours, and leaves every cost that includes them blank.
+			c.Seconds[i].Price = math.NaN()
+		}
+	}
+	return c
+}
+
 // readStatements adds the charges of closed months and their corrections, and returns the days that it has covered.
 func (bk *Book) readStatements(ctx context.Context, query rules.QueryFunc, d *Charges) (billed []tally.Span, _ error) {
-	secondsOf := func(day billedDay, currency string) tally.Amounts {
-		seconds := bk.visible(day.Lines, tenant.RestrictionFromContext(ctx).Matchers)
-		if day.Placements == nil {
-			day.Placements = bk.placementsDuring(day.Span)
-		}
-		day.Placements.place(seconds, d.unlisted)
-		if currency != bk.Currency {
-			for i := range seconds {
-				// Currencies are never converted. NaN keeps the hours, and leaves every cost that includes them blank.
-				seconds[i].Price = math.NaN()
-			}
-		}
-		return seconds
-	}
+	reader := bk.newLineReader(tenant.RestrictionFromContext(ctx).Matchers)
 	add := func(b bill, currency string, isCorrection bool, days ...billedDay) {
 		for _, day := range days {
-			seconds := secondsOf(day, currency)
-			d.All = append(d.All, &Charge{Span: day.Span, Seconds: seconds, bill: b, IsCorrection: isCorrection})
+			c := bk.chargeOf(day, currency, reader)
+			c.bill, c.IsCorrection = b, isCorrection
+			d.All = append(d.All, c)
 		}
 	}
 	for _, s := range bk.statements {
@@ -196,19 +206,11 @@ func (bk *Book) readStatements(ctx context.Context, query rules.QueryFunc, d *Ch
 				s.Month, s.Currency, bk.Currency)
 		}
 		b := bill{Month: s.Month, Period: s.Span, Number: s.Number}
-		first := len(billed)
 		for _, day := range s.Days {
 			if bk.Span().Contains(day.Span) {
 				add(b, s.Currency, false, day)
 				billed = append(billed, day.Span)
 			}
-		}
-		used, err := bk.readUsed(ctx, query, billed[first:])
-		if err != nil {
-			return nil, fmt.Errorf("read the usage of %s: %w", s.Month, err)
-		}
-		for _, day := range used {
-			d.Used = append(d.Used, secondsOf(day, s.Currency)...)
 		}
 		if bk.Span().Has(s.Start) {
 			add(b, s.Currency, true, s.Corrections...)
@@ -228,42 +230,32 @@ func (bk *Book) readStatements(ctx context.Context, query rules.QueryFunc, d *Ch
 	return billed, nil
 }
 
-// readUsed returns what the ledger has now for some closed days. If a day has lost data, what has been billed for the
-// day stands in.
-func (bk *Book) readUsed(ctx context.Context, query rules.QueryFunc, closed []tally.Span) ([]billedDay, error) {
-	days, _, err := bk.readDays(ctx, query, closed) // Ignore the warnings: the control total reveals any missing data.
+// readClosedUse returns what the ledger has now for the days whose charges come from statements. If a day has lost
+// data, what has been billed for the day stands in.
+func (bk *Book) readClosedUse(ctx context.Context, query rules.QueryFunc, d *Charges) (used tally.Amounts, _ error) {
+	reader := bk.newLineReader(tenant.RestrictionFromContext(ctx).Matchers)
 	billed := billedSoFar(bk.statements)
-	for i, day := range days {
-		if before := billed[day.Start.Unix()]; day.hasLostData(before) {
-			days[i] = before
+	for _, s := range bk.statements {
+		var closed []tally.Span
+		for _, c := range d.All {
+			if c.Number == s.Number && !c.IsCorrection {
+				closed = append(closed, c.Span)
+			}
+		}
+		days, _, err := bk.readDays(ctx, query, closed) // Ignore the warnings: the control total reveals any missing data.
+		if err != nil {
+			return nil, fmt.Errorf("read the usage of %s: %w", s.Month, err)
+		}
+		for _, day := range days {
+			if before := billed[day.Start.Unix()]; day.hasLostData(before) {
+				day = before
+			}
+			c := bk.chargeOf(day, s.Currency, reader)
+			c.placements.place(c.Seconds, d.unlisted)
+			used = append(used, c.Seconds...)
 		}
 	}
-	return days, err
-}
-
-// visible returns the lines of the request's cluster and team whose series a credential may read.
-func (bk *Book) visible(lines []lineItem, restriction []*labels.Matcher) (seconds tally.Amounts) {
-	b := labels.NewScratchBuilder(0)
-	for _, l := range lines {
-		otherCluster := bk.Cluster != "" && l.Labels["cluster"] != bk.Cluster
-		otherTeam := bk.Team != "" && l.Labels["team"] != bk.Team
-		if otherCluster || otherTeam {
-			continue
-		}
-		b.Reset()
-		b.Add(model.MetricNameLabel, ledger.TeamSeconds)
-		for name, v := range l.Labels {
-			b.Add(name, v)
-		}
-		if l.Cause != "" {
-			b.Add(CauseLabel, l.Cause)
-		}
-		b.Sort()
-		if ls := b.Labels(); rules.Selector(restriction).Matches(ls) {
-			seconds = append(seconds, tally.Amount{Labels: ls, Value: l.Seconds, Price: l.PerHour})
-		}
-	}
-	return seconds
+	return used, nil
 }
 
 // MonthStatus returns the status of each month with charges: "partial" if the range omits some of the month so far,

@@ -126,9 +126,10 @@ func (bk *Book) checkMonth(ctx context.Context, query rules.QueryFunc, s *statem
 		return err
 	}
 	clusters := map[string]bool{}
+	reader := bk.newLineReader(nil)
 	for _, day := range days {
-		for _, line := range day.Lines {
-			clusters[line.Labels["cluster"]] = true
+		for _, x := range reader.visible(day.Lines) {
+			clusters[x.Get("cluster")] = true
 		}
 	}
 	s.Checks = ChecksOf(sides, slices.Collect(maps.Keys(clusters)))

@@ -2,7 +2,6 @@ package billing
 
 import (
 	"bytes"
-	"compress/gzip"
 	"context"
 	"errors"
 	"fmt"
@@ -12,6 +11,8 @@ import (
 	"slices"
 	"strings"
 
+	jsoniter "github.com/json-iterator/go"
+	"github.com/klauspost/compress/gzip"
 	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/gpu/capacity/tally"
@@ -118,8 +119,16 @@ func decodeStatement(data []byte) (*statement, error) {
 	if err != nil {
 		return nil, err
 	}
+	// format.Unmarshal would scan the text four times, which takes seconds for a year of a large fleet.
+	header := fmt.Appendf(nil, `{"format":%d}`, jsoniter.Get(text, "format").ToInt())
+	if err := format.Check(header); err != nil {
+		return nil, err
+	}
 	s := &statement{}
-	return s, format.Unmarshal(text, s)
+	if err := jsoniter.Unmarshal(text, s); err != nil {
+		return nil, err
+	}
+	return s, normalizeLabels(slices.Concat(s.Days, s.Corrections))
 }
 
 // append stores a statement, unless another has been stored since load.

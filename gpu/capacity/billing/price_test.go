@@ -28,9 +28,9 @@ func TestInvalidPriceFiles(t *testing.T) {
 
 func TestStatementsKeepRestrictions(t *testing.T) {
 	lines := []lineItem{
-		{Labels: map[string]string{"team": "a", "namespace": "secret"}, Seconds: 1},
-		{Labels: map[string]string{"team": "a", "namespace": "open"}, Seconds: 2},
-		{Labels: map[string]string{"team": "b"}, Seconds: 4},
+		{Labels: newLabelSet(map[string]string{"team": "a", "namespace": "secret"}), Seconds: 1},
+		{Labels: newLabelSet(map[string]string{"team": "a", "namespace": "open"}), Seconds: 2},
+		{Labels: newLabelSet(map[string]string{"team": "b"}), Seconds: 4},
 	}
 	// Each matcher is the restriction of a credential. A line counts as a series of gpu.LedgerTeamSeconds, whose name
 	// starts with "varve:".
@@ -39,6 +39,6 @@ func TestStatementsKeepRestrictions(t *testing.T) {
 		labels.MustNewMatcher(labels.MatchNotEqual, "namespace", "secret"):   6,
 		labels.MustNewMatcher(labels.MatchNotRegexp, "__name__", "varve:.*"): 0,
 	} {
-		require.Equal(t, want, new(Book).visible(lines, []*labels.Matcher{m}).Sum(), m)
+		require.Equal(t, want, new(Book).newLineReader([]*labels.Matcher{m}).visible(lines).Sum(), m)
 	}
 }

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"maps"
 	"math"
 	"slices"
 	"strings"
@@ -68,14 +67,6 @@ type billedDay struct {
 	total float64 // The control total, if the day has just been read.
 }
 
-// lineItem is the sum of a series of ledger.TeamSeconds. It keeps all labels, because any may restrict a credential.
-type lineItem struct {
-	Labels  map[string]string `json:"labels"`
-	Seconds float64           `json:"seconds"`
-	PerHour float64           `json:"per_hour"`
-	Cause   string            `json:"cause,omitempty"` // Only in a correction.
-}
-
 // readDays returns what the ledger has for consecutive days, and the warnings of the queries. It reads all of the
 // tenant's series, whatever the restriction of ctx.
 func (bk *Book) readDays(ctx context.Context, query rules.QueryFunc, days []tally.Span) ([]billedDay, []string, error) {
@@ -98,6 +89,7 @@ func (bk *Book) readDays(ctx context.Context, query rules.QueryFunc, days []tall
 	}
 
 	var result []billedDay
+	writer := lineWriter{}
 	for _, s := range days {
 		day := billedDay{Span: s, Placements: bk.placementsDuring(s)}
 		for hour := s.Start; hour.Before(s.End); hour = hour.Add(time.Hour) {
@@ -105,9 +97,7 @@ func (bk *Book) readDays(ctx context.Context, query rules.QueryFunc, days []tall
 			day.total += totals[hour.Unix()].Where("of", "").Sum()
 		}
 		bk.SetPrices(parts[s.Start.Unix()], s.Start)
-		for _, x := range parts[s.Start.Unix()] {
-			day.Lines = append(day.Lines, lineItem{Labels: x.Map(), Seconds: x.Value, PerHour: x.Price})
-		}
+		day.Lines = writer.lines(parts[s.Start.Unix()])
 		result = append(result, day)
 	}
 	return result, warnings, nil
@@ -132,21 +122,23 @@ func (d billedDay) hasLostData(billed billedDay) bool {
 
 // minus returns the lines that must be added to the billed lines to give the lines of d.
 func (d billedDay) minus(billed billedDay) (differences []lineItem) {
-	bySeries := map[string]lineItem{}
+	bySeries := make(map[labelSet]lineItem, len(d.Lines))
 	add := func(lines []lineItem, sign float64) {
 		for _, l := range lines {
-			key := fmt.Sprintf("%q", l.Labels)
-			l.Seconds = bySeries[key].Seconds + sign*l.Seconds
-			bySeries[key] = l
+			l.Seconds = bySeries[l.Labels].Seconds + sign*l.Seconds
+			bySeries[l.Labels] = l
 		}
 	}
 	add(d.Lines, 1)
 	add(billed.Lines, -1) // Last, so that a series is corrected at the price at which it was billed.
-	for _, key := range slices.Sorted(maps.Keys(bySeries)) {
-		if math.Abs(bySeries[key].Seconds) > Tolerance {
-			differences = append(differences, bySeries[key])
+	for _, l := range bySeries {
+		if math.Abs(l.Seconds) > Tolerance {
+			differences = append(differences, l)
 		}
 	}
+	slices.SortFunc(differences, func(a, b lineItem) int {
+		return strings.Compare(a.Labels.text.Value(), b.Labels.text.Value())
+	})
 	return differences
 }
 
@@ -299,7 +291,8 @@ func (bk Book) close(ctx context.Context, query rules.QueryFunc, force bool) (*s
 	s.Notes = slices.Concat(s.Notes, omissions, bk.describeOmissions(days))
 	for _, day := range slices.Concat(s.Days, s.Corrections) {
 		if i := slices.IndexFunc(day.Lines, func(l lineItem) bool { return math.IsNaN(l.PerHour) }); i >= 0 {
-			of := Product{cluster: day.Lines[i].Labels["cluster"], model: day.Lines[i].Labels["model"]}
+			pairs := day.Lines[i].Labels.pairs()
+			of := Product{cluster: pairs["cluster"], model: pairs["model"]}
 			return nil, s.refuse("the %s has no price on %s; add one to --capacity.prices-file",
 				of, day.Start.Format(time.DateOnly))
 		}
@@ -341,8 +334,9 @@ func (bk Book) review(s *statement) []string {
 	}
 	var seconds tally.Amounts
 	unlisted := map[string]bool{}
+	reader := bk.newLineReader(nil)
 	for _, day := range slices.Concat(s.Days, s.Corrections) {
-		ofDay := bk.visible(day.Lines, nil)
+		ofDay := reader.visible(day.Lines)
 		day.Placements.place(ofDay, unlisted)
 		seconds = append(seconds, ofDay...)
 	}

@@ -25,15 +25,14 @@ func (r *records) visibility(ctx context.Context, query rules.QueryFunc) (func(t
 		return func(string) bool { return false }, nil
 	}
 
-	owed, err := r.book.ReadOwed(tenant.Unrestrict(ctx), query)
+	owed, err := r.book.ReadOwed(tenant.Unrestrict(ctx), query, true)
 	if err != nil {
 		return nil, err
 	}
-	whole := &records{book: r.book, calendar: r.calendar}
-	whole.addCharges(owed.All)
+	whole, _ := debtsOf(owed.All)
 	return func(team string) bool {
 		// A team without any time has no series that would show it to be the credential's.
-		own, all := r.teams[team].volume(), whole.teams[team].volume()
+		own, all := r.teams[team].volume(), whole[team].volume()
 		return own > 0 && math.Abs(all-own) <= billing.Tolerance
 	}, nil
 }

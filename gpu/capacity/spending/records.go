@@ -36,45 +36,6 @@ type records struct {
 	warnings []string
 }
 
-// debt is an account's part of a charge.
-type debt struct {
-	charge      *billing.Charge
-	hours, cost float64
-}
-
-func (d debt) in(unitOf org.Budget) float64 {
-	if unitOf.InGPUHours {
-		return d.hours
-	}
-	return d.cost
-}
-
-// day returns the start of the day on which the debt is charged.
-func (d debt) day() time.Time {
-	if d.charge.IsCorrection {
-		return d.charge.Period.Start
-	}
-	return d.charge.Start
-}
-
-// debts are in the order in which they are charged.
-type debts []debt
-
-func (ds debts) add(c *billing.Charge, seconds tally.Amount) debts {
-	if len(ds) == 0 || ds[len(ds)-1].charge != c {
-		ds = append(ds, debt{charge: c})
-	}
-	ds[len(ds)-1].hours += seconds.Value / 3600
-	ds[len(ds)-1].cost += tally.Amounts{seconds}.Cost()
-	return ds
-}
-
-// billedIn returns the debts on the bills of some whole months.
-func (ds debts) billedIn(months tally.Span) debts {
-	from, to := months.Start.Format(billing.MonthFormat), months.End.Format(billing.MonthFormat)
-	return slices.DeleteFunc(slices.Clone(ds), func(d debt) bool { return d.charge.Month < from || d.charge.Month >= to })
-}
-
 // usage has a team's GPU-hours of one product on each day of calendar.past, and in the last 24 hours.
 type usage struct {
 	charged, wasted [historyDays + 1]float64
@@ -83,11 +44,13 @@ type usage struct {
 
 // read runs the queries of an overview.
 func (r *records) read(ctx context.Context, query rules.QueryFunc) error {
-	owed, err := r.book.ReadOwed(ctx, query)
+	owed, err := r.book.ReadOwed(ctx, query, true)
 	if err != nil {
 		return err
 	}
-	r.addCharges(owed.All)
+	r.charges = owed.All
+	r.teams, r.departments = debtsOf(r.charges)
+	r.addUsage()
 
 	var lastDay, lastDayRecorded tally.Amounts
 	rd := tally.NewReader(ctx, query, owed.Warnings...)
@@ -128,29 +91,18 @@ func (r *records) isWhole(day tally.Span, recorded tally.Amounts) bool {
 	return recorded.Sum() >= minRecorded*day.Length().Seconds() && r.book.FirstProvisional(day.Start, day.End).IsZero()
 }
 
-// addCharges sums up charges that are no longer than a day. A billing correction is a debt of the month that bills it,
-// but usage of the day that it corrects.
-func (r *records) addCharges(charges []*billing.Charge) {
-	r.charges = charges
-	r.teams, r.departments = map[string]debts{}, map[string]debts{}
+// addUsage adds up the charges of the history. A billing correction counts on the day that it corrects.
+func (r *records) addUsage() {
 	r.usage = map[string]map[billing.Product]*usage{}
-	for _, c := range charges {
+	for _, c := range r.charges {
 		day := slices.IndexFunc(r.past, func(day tally.Span) bool { return day.Has(c.Start) })
-		for _, x := range c.Seconds {
-			team, state := x.Get("team"), x.Get("state")
-			if team == "" || !slices.Contains(tally.ChargedStates, state) {
-				continue
-			}
-			r.teams[team] = r.teams[team].add(c, x)
-			if department := r.book.Organization.Team(team, c.Start).Department; department != "" {
-				r.departments[department] = r.departments[department].add(c, x)
-			}
-			if day < 0 {
-				continue
-			}
+		if day < 0 {
+			continue
+		}
+		for _, x := range c.Seconds.Where("state", tally.ChargedStates...) {
 			u := r.usageOf(x)
 			u.charged[day] += x.Value / 3600
-			if state != ledger.Busy {
+			if x.Get("state") != ledger.Busy {
 				u.wasted[day] += x.Value / 3600
 			}
 		}

@@ -46,7 +46,7 @@ type Account struct {
 	Period                       tally.Span
 	Budget                       org.Budget
 
-	// Spent is what is owed for the period so far, with its billing corrections.
+	// Spent is what is owed for the period so far: the sum of its monthly bills, with their billing corrections.
 	Spent float64
 	// Projected is what will have been spent at the period's end; see Method. Error is its likely distance from the
 	// outcome, and Waste the part of Projected that is future idle and stalled time.
@@ -192,8 +192,10 @@ func (r *records) complete(a Account, owed debts, members func(time.Time) []stri
 		a.Spent += d.in(a.Budget)
 		a.track(a.Spent, d.day())
 	}
-	if math.IsNaN(a.Spent) {
-		a.RunsOut = time.Time{}
+	// Bills are whole cents, which floating point does not add up exactly.
+	a.LastMonth = math.Round(100*a.LastMonth) / 100
+	if !a.Budget.InGPUHours {
+		a.Spent = math.Round(100*a.Spent) / 100
 	}
 
 	current := r.useOf(members(r.last), a.Budget, r.last)

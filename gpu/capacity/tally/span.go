@@ -69,12 +69,12 @@ func (s Span) EveryHour() rules.Steps {
 	return rules.Steps{Start: s.Start.UnixMilli() + hour, End: last.UnixMilli(), Interval: hour}
 }
 
-// StepsOf returns the ends of consecutive spans as the steps of range queries. Neighbors of equal length share a Steps,
+// StepsOf returns the ends of ascending spans as the steps of range queries. Neighbors of equal length share a Steps,
 // so a year of days takes only a few queries: a run ends only where daylight saving time makes a day 23 or 25 hours.
 func StepsOf(spans []Span) (runs []rules.Steps) {
 	for _, s := range spans {
 		end, length := s.End.UnixMilli(), s.Length().Milliseconds()
-		if n := len(runs); n > 0 && runs[n-1].Interval == length {
+		if n := len(runs); n > 0 && runs[n-1].Interval == length && runs[n-1].End == end-length {
 			runs[n-1].End = end
 		} else {
 			runs = append(runs, rules.Steps{Start: end, End: end, Interval: length})
