@@ -561,6 +561,11 @@ func TestCommands(t *testing.T) {
 			[]string{"capacity", "--dir=" + t.TempDir(), "--nodes=20", "--days=3", "--jobs-rounds=1", store("varve")},
 			[]string{"Report | varve | 160", "Jobs page | varve | 160"},
 		},
+		"capacity of budgets": {
+			[]string{"capacity", "--dir=" + t.TempDir(), "--nodes=20", "--days=9", "--end=2026-10-05", "--budget-teams=3",
+				store("varve")},
+			[]string{"Budgets | varve | 160 | 0", "Budgets | varve | 160 | 1"},
+		},
 		"capacity": {
 			[]string{"capacity", "--dir=" + t.TempDir(), "--nodes=20", "--days=3", store("varve")},
 			[]string{"Report | varve | 160", "Report of one team | varve | 160"},

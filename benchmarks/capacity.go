@@ -22,13 +22,17 @@ type capacityCommand struct {
 	End     time.Time     `format:"2006-01-02" default:"2026-10-01" help:"Day at whose start the ledger ends."`
 	Timeout time.Duration `default:"10m" help:"Maximum duration of a request."`
 
-	JobsRounds int `help:"Compare the Jobs page with the report instead, in this many alternating rounds."`
+	JobsRounds  int `help:"Compare the Jobs page with the report instead, in this many alternating rounds."`
+	BudgetTeams int `help:"Measure the budgets of this many teams instead, on a ledger of only the sums by team."`
 }
 
 // Validate is called by the flag parser.
 func (c *capacityCommand) Validate() error {
 	if c.Nodes < 1 || c.Days < 1 || c.Timeout <= 0 {
 		return errors.New("--nodes, --days and --timeout must be positive")
+	}
+	if c.BudgetTeams < 0 {
+		return errors.New("--budget-teams must not be negative")
 	}
 	return nil
 }
@@ -44,6 +48,9 @@ func (c *capacityCommand) Run(ctx context.Context, targets []*target, stdout io.
 	// The compactor combines each past month's 1h blocks into one, as it would have done in production.
 	if err := compactAll(ctx, targets[0], c.Dir); err != nil {
 		return err
+	}
+	if c.BudgetTeams > 0 {
+		return c.measureBudgets(ctx, targets, stdout)
 	}
 	requests := c.requests()
 	costs := make([]requestCosts, len(requests)*len(targets))
@@ -89,6 +96,9 @@ func (c *capacityCommand) writeLedger(ctx context.Context) error {
 		}
 		slog.Info("generating the ledger", "day", i+1, "days", c.Days)
 		hourly := []downsample.Resolution{downsample.Coarsest()}
+		if c.BudgetTeams > 0 {
+			return writeDownsampled(ctx, bkt, day, hourly, newDayOfTeams(c.Nodes, c.BudgetTeams, day).shards(c.Nodes)...)
+		}
 		return writeDownsampled(ctx, bkt, day, hourly, newLedgerDay(c.Nodes, day).shards(c.Nodes)...)
 	})
 }
@@ -130,10 +140,17 @@ func (c *capacityCommand) requests() []request {
 	}
 }
 
-// measure sends req to a new process of t, and adds its cost to results.
-func (c *capacityCommand) measure(ctx context.Context, t *target, req request, results *requestCosts) error {
+func (c *capacityCommand) start(ctx context.Context, t *target, args ...string) (*store, error) {
 	// The long interval keeps further compactor passes out of the measurement.
-	s, err := startStore(ctx, t, c.Dir, "--compactor.interval=24h", fmt.Sprint("--query.timeout=", c.Timeout))
+	common := []string{"--compactor.interval=24h", fmt.Sprint("--query.timeout=", c.Timeout)}
+	return startStore(ctx, t, c.Dir, append(common, args...)...)
+}
+
+// measure sends req to a new process of t with further arguments, and adds its cost to results.
+func (c *capacityCommand) measure(
+	ctx context.Context, t *target, req request, results *requestCosts, args ...string,
+) error {
+	s, err := c.start(ctx, t, args...)
 	if err != nil {
 		return err
 	}
@@ -142,12 +159,14 @@ func (c *capacityCommand) measure(ctx context.Context, t *target, req request, r
 		return err
 	}
 	cost, body, err := meter{Timeout: c.Timeout}.once(ctx, s, req)
-	coversAllGPUs := req.path == capacityPath && !req.params.Has("team")
-	if err == nil && coversAllGPUs {
-		err = c.checkHours(body)
-	}
-	if err == nil && req.path == runsPath {
+	switch {
+	case err != nil:
+	case req.path == runsPath:
 		err = checkRuns(body)
+	case req.params.Get("table") == "budgets":
+		err = c.checkBudgets(body)
+	case req.path == capacityPath && !req.params.Has("team"):
+		err = c.checkHours(body)
 	}
 	u, usageErr := s.usage()
 	if err := errors.Join(err, usageErr); err != nil {

@@ -25,6 +25,7 @@ const (
 	recordedSeconds = "varve:ledger_recorded_seconds"
 	teamJoules      = "varve:ledger_team_joules"
 	teamSeconds     = "varve:ledger_team_seconds"
+	totalSeconds    = "varve:ledger_total_seconds"
 	workloadSeconds = "varve:ledger_workload_seconds"
 )
 
@@ -62,6 +63,7 @@ type ledgerRow struct {
 // ledgerBuilder sums amounts into rows.
 type ledgerBuilder struct {
 	day     time.Time
+	teams   int64
 	rows    map[encoding.ID]*ledgerRow
 	hasher  encoding.Hasher
 	builder labels.ScratchBuilder
@@ -90,17 +92,31 @@ func ledgerTeam(i int64) string { return fmt.Sprint("team-", i) }
 // are free, and a quarter of the workloads are partly idle. A GPU fails once in 1,000 days, until its workload or
 // the day ends.
 func newLedgerDay(nodes int, tr block.TimeRange) *ledgerDay {
+	return buildLedgerDay(nodes, 20, tr, (*ledgerBuilder).addWorkload)
+}
+
+// newDayOfTeams is like newLedgerDay for any number of teams, but has only the series that bills need.
+func newDayOfTeams(nodes, teams int, tr block.TimeRange) *ledgerDay {
+	return buildLedgerDay(nodes, teams, tr, (*ledgerBuilder).addTeamTime)
+}
+
+// buildLedgerDay calls book for the part of each workload that is within the day.
+func buildLedgerDay(
+	nodes, teams int, tr block.TimeRange, book func(b *ledgerBuilder, node, workload, from, to int),
+) *ledgerDay {
 	b := &ledgerBuilder{
 		day: time.UnixMilli(tr.From).UTC(), rows: map[encoding.ID]*ledgerRow{}, builder: labels.NewScratchBuilder(16),
+		teams: int64(teams),
 	}
 	b.add(recordedSeconds, 0, 24, 3600)
+	b.add(totalSeconds, 0, 24, int64(nodes)*gpusPerNode*3600)
 	for node := range nodes {
 		for from := 0; from < 24; {
 			// Adding the node's number staggers the hours at which nodes change their workloads.
 			sinceEpoch := int(tr.From/hourMillis) + from + node
 			hoursLeft := workloadHours - sinceEpoch%workloadHours
 			to := min(24, from+hoursLeft)
-			b.addWorkload(node, sinceEpoch/workloadHours, from, to)
+			book(b, node, sinceEpoch/workloadHours, from, to)
 			from = to
 		}
 	}
@@ -112,22 +128,55 @@ func newLedgerDay(nodes int, tr block.TimeRange) *ledgerDay {
 	return day
 }
 
+// draw returns the labels of a workload's team, or nil if the node is free, and the seconds of each hour that its GPUs
+// spend in each state.
+func (b *ledgerBuilder) draw(node, workload int) (team []string, states map[string]int64) {
+	// mix is a hash, so a workload gets the same draws on both sides of midnight. 0, 1 and 2 tell the draws apart.
+	if mix(node, workload, 1)%5 == 0 {
+		return nil, map[string]int64{"free": 3600}
+	}
+	team = []string{"team", ledgerTeam(mix(node, workload, 0) % b.teams)}
+	if idle := 60 * (mix(node, workload, 2) % 200); idle > 0 && idle <= 3000 {
+		// 50 of the 200 draws get here, and are idle for 1 to 50 minutes of each hour.
+		return team, map[string]int64{"busy": 3600 - idle, "idle": idle}
+	}
+	return team, map[string]int64{"busy": 3600}
+}
+
+// hasFailed reports whether a GPU is down for the part of a workload that begins at an hour. A day usually has parts of
+// three workloads, so one draw in 3,000 is about one in 1,000 days.
+func hasFailed(node, workload, gpu, from int) bool { return mix(node, workload, gpu, from)%3000 == 0 }
+
+func modelOf(node int) []string {
+	return []string{"cluster", clusterName(node), "model", fmt.Sprint("model-", node%2)}
+}
+
+// addTeamTime books the hours [from, to) of a node to its team alone.
+func (b *ledgerBuilder) addTeamTime(node, workload, from, to int) {
+	team, states := b.draw(node, workload)
+	model := modelOf(node)
+	healthy := int64(gpusPerNode)
+	for i := range gpusPerNode {
+		if hasFailed(node, workload, i, from) {
+			healthy--
+			failed := []string{"state", "unhealthy", "failure", b.failureID(node, i, from)}
+			b.add(teamSeconds, from, to, 3600, model, failed, team)
+		}
+	}
+	for state, seconds := range states {
+		b.add(teamSeconds, from, to, healthy*seconds, model, []string{"state", state}, team)
+	}
+}
+
 // addWorkload books the hours [from, to) of a node.
 func (b *ledgerBuilder) addWorkload(node, workload, from, to int) {
-	// mix is a hash, so a workload gets the same draws on both sides of midnight. 0, 1 and 2 tell the draws apart.
-	team := []string{"team", ledgerTeam(mix(node, workload, 0) % 20)}
-	name := []string{"workload", fmt.Sprint("job-", node, "-", workload), "user", fmt.Sprint("user-", node%200)}
-	states := map[string]int64{"busy": 3600} // the seconds of each hour that a GPU spends in each state
-	if mix(node, workload, 1)%5 == 0 {
-		states = map[string]int64{"free": 3600}
-		team = nil
-		name = nil
-	} else if idle := 60 * (mix(node, workload, 2) % 200); idle > 0 && idle <= 3000 {
-		// 50 of the 200 draws get here, and are idle for 1 to 50 minutes of each hour.
-		states = map[string]int64{"busy": 3600 - idle, "idle": idle}
+	team, states := b.draw(node, workload)
+	var name []string
+	if team != nil {
+		name = []string{"workload", fmt.Sprint("job-", node, "-", workload), "user", fmt.Sprint("user-", node%200)}
 	}
 
-	model := []string{"cluster", clusterName(node), "model", fmt.Sprint("model-", node%2)}
+	model := modelOf(node)
 	rack := []string{"rack", fmt.Sprint("r", node/nodesPerRack)}
 	type key struct{ state, failure string }
 	sums := map[key]int64{}
@@ -135,8 +184,7 @@ func (b *ledgerBuilder) addWorkload(node, workload, from, to int) {
 		gpuStates := states
 		failure := ""
 		id := []string{"node", nodeName(node), "gpu", fmt.Sprint(i), "uuid", fmt.Sprint("GPU-", node, "-", i)}
-		// A day usually has parts of three workloads, so one draw in 3,000 is about one in 1,000 days.
-		if mix(node, workload, i, from)%3000 == 0 {
+		if hasFailed(node, workload, i, from) {
 			gpuStates = map[string]int64{"unhealthy": 3600}
 			failure = b.addFailure(node, i, from, to, slices.Concat(model, rack, id))
 			id = append(id, "failure", failure)
@@ -196,10 +244,15 @@ func (b *ledgerBuilder) addRun(start int64, from, to int, owner []string) {
 	}
 }
 
+func (b *ledgerBuilder) failureID(node, gpu, from int) string {
+	start := b.day.Add(time.Duration(from) * time.Hour)
+	return fmt.Sprintf("%s-%08x", start.Format("20060102-150405"), node*gpusPerNode+gpu)
+}
+
 // addFailure records that a GPU is down in the hours [from, to), and returns the ID of that failure.
 func (b *ledgerBuilder) addFailure(node, gpu, from, to int, gpuLabels []string) string {
 	start := b.day.Add(time.Duration(from) * time.Hour)
-	id := fmt.Sprintf("%s-%08x", start.Format("20060102-150405"), node*gpusPerNode+gpu)
+	id := b.failureID(node, gpu, from)
 	reason := []string{"failure", id, "reason", "xid"}
 	b.add(gpuFailures, from, from+1, 1, gpuLabels, reason)
 	b.add(failureDowntime, from, to, 3600, []string{"cluster", clusterName(node), "node", nodeName(node), "failure", id})
@@ -231,7 +284,7 @@ func (day *ledgerDay) LabelSets() (ids []encoding.ID, sets []labels.Labels) {
 func (day *ledgerDay) Metrics() []string {
 	return slices.Sorted(slices.Values([]string{
 		failureDowntime, failureRecords, gpuFailures, gpuSeconds, rackSeconds, recordedSeconds, teamJoules, teamSeconds,
-		workloadSeconds, runBilledSeconds, runEnd, runGPUs, runInfo, runInterruptions,
+		totalSeconds, workloadSeconds, runBilledSeconds, runEnd, runGPUs, runInfo, runInterruptions,
 		runSeconds, runStart, runTeamSeconds, runWaitSeconds,
 	}))
 }
