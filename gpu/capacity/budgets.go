@@ -71,6 +71,9 @@ func (h *Handler) addBudgets(ctx context.Context, req Request, report *Report) e
 	if err != nil {
 		return fmt.Errorf("read the budgets: %w", err)
 	}
+	if !slices.ContainsFunc(slices.Concat(overview.Teams, overview.Departments), spending.Account.HasBudget) {
+		return nil // The budgets are those of teams that the request does not see.
+	}
 	t := report.addAccounts(req, overview)
 	isStated := func(note string) bool { return slices.Contains(report.Caveats(), note) }
 	t.Warnings = slices.DeleteFunc(overview.Notes, isStated)
