@@ -64,8 +64,8 @@ func (c candidate) notes(target int, l Line, isPriced bool) (notes []string) {
 		hours := hoursOf(trend.Last(c.days, monthDays))
 		all := len(hours)
 		full := len(slices.DeleteFunc(hours, func(h hour) bool { return h.allocated < minFull*h.healthy }))
-		note("was full in %.0f%% of the last four weeks' hours. No scheduler reports queued GPUs, so the demand in those "+
-			"hours is unknown, and the plan is a lower bound.", 100*float64(full)/float64(all))
+		note("was full in %.0f%% of the last four weeks' hours. No scheduler reports queued GPUs, so the plan is a "+
+			"lower bound.", 100*float64(full)/float64(all))
 	}
 	if l.Availability < minUsualAvailability {
 		note("was unhealthy, cordoned, drained or powered down for %.0f%% of the time. The plan assumes that this goes on.",
