@@ -20,8 +20,8 @@ import (
 // gpusByState has numbers of GPUs by a model and a state, such as "H100 busy", and the cluster's "queued" GPUs.
 type gpusByState map[string]float64
 
-// newPlanner returns a handler on May 29 for the cluster east, whose ledger has the 60 days from monday. An hour without
-// GPUs is a gap. A GPU-hour costs 1, but that of an H100 costs 2, and 3 from June.
+// newPlanner returns a handler on May 29 for the cluster east, whose ledger has the 60 days from monday. An hour
+// without GPUs is a gap. A GPU-hour costs 1, but that of an H100 costs 2, and 3 from June.
 func newPlanner(t *testing.T, gpus func(day, hour int) gpusByState) *Handler {
 	const days = 60
 	s := newStore(t)

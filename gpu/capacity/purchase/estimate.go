@@ -31,8 +31,8 @@ type estimate struct {
 	trials    int
 }
 
-// estimatePeak predicts the week that begins horizon days after the last day, as last month unless the trend has done far
-// better on these days. The horizon must be from 1 to trend.MaxHorizon.
+// estimatePeak predicts the week that begins horizon days after the last day, as last month unless the trend has done
+// far better on these days. The horizon must be from 1 to trend.MaxHorizon.
 func estimatePeak(days []trend.Day, horizon int, share float64) estimate {
 	// Only recent trials count, because a site changes, and its errors grow with its size.
 	trials := max(horizon, trend.FitDays)
