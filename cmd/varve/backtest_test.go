@@ -122,4 +122,10 @@ func TestReplayRejectsBadInput(t *testing.T) {
 	}
 	status, body := s.server.request(t, http.MethodPost, "/api/v1/rules/backtest?start=NaN&end=1", backtestFile)
 	require.Equal(t, http.StatusBadRequest, status, body)
+	for _, name := range []string{"gpu", "replace", "dry_run"} {
+		path := "/api/v1/rules/backfill?start=1e9&end=1e9&" + name + "=yes"
+		status, body := s.server.request(t, http.MethodPost, path, ruleFile("r", "up"))
+		require.Equal(t, http.StatusBadRequest, status, body)
+		require.Contains(t, body, "must be true or false")
+	}
 }

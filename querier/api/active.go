@@ -56,7 +56,7 @@ func (a *API) serveAllActiveQueries(_ http.ResponseWriter, r *http.Request) (any
 
 // activeQueries returns the requests on this querier or, if r asks for it, on all. The oldest comes first.
 func (a *API) activeQueries(r *http.Request, tenants string) ([]requestStatus, annotations.Annotations, error) {
-	everywhere, err := boolParam(r.Form, "all_queriers", false)
+	everywhere, err := httpapi.BoolParam(r.Form, "all_queriers", false)
 	if err != nil {
 		return nil, nil, err
 	}

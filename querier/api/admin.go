@@ -53,7 +53,7 @@ func (a *API) deleteSeries(
 	w http.ResponseWriter, r *http.Request, tenant string,
 ) (data any, warnings annotations.Annotations, err error) {
 	ctx := r.Context()
-	dryRun, err := boolParam(r.Form, "dry_run", false)
+	dryRun, err := httpapi.BoolParam(r.Form, "dry_run", false)
 	if err != nil {
 		return nil, nil, err
 	}

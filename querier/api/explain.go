@@ -20,7 +20,7 @@ type explainData struct {
 // that parameters, errors and annotations are those of the query, and replaces the result with the plan.
 func (a *API) serveExplain(router http.Handler) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
-		analyze, err := boolParam(r.Form, "analyze", false)
+		analyze, err := httpapi.BoolParam(r.Form, "analyze", false)
 		if err != nil {
 			a.respondError(w, r, err)
 			return

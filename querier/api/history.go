@@ -8,6 +8,7 @@ import (
 
 	"github.com/varvedb/varve/admin/backup"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/pkg/httpapi"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -15,7 +16,7 @@ import (
 
 // serveLog serves /api/v1/admin/log: the history of the tenant's catalog.
 func (a *API) serveLog(_ http.ResponseWriter, r *http.Request, tenant string) (any, annotations.Annotations, error) {
-	all, err := boolParam(r.Form, "all", false)
+	all, err := httpapi.BoolParam(r.Form, "all", false)
 	if err != nil {
 		return nil, nil, err
 	}

@@ -372,19 +372,19 @@ func unwrapSets(exprs []string) {
 func parseOptions(
 	ctx context.Context, w *deadlineWriter, e *endpoint, header http.Header, form url.Values,
 ) (context.Context, error) {
-	partial, err := boolParam(form, "partial_response", false)
+	partial, err := httpapi.BoolParam(form, "partial_response", false)
 	if err != nil {
 		return nil, err
 	}
-	dedup, err := boolParam(form, "dedup", true)
+	dedup, err := httpapi.BoolParam(form, "dedup", true)
 	if err != nil {
 		return nil, err
 	}
-	aliases, err := boolParam(form, "aliases", true)
+	aliases, err := httpapi.BoolParam(form, "aliases", true)
 	if err != nil {
 		return nil, err
 	}
-	recordRead, err := boolParam(form, "record_read", true)
+	recordRead, err := httpapi.BoolParam(form, "record_read", true)
 	if err != nil {
 		return nil, err
 	}
@@ -406,7 +406,7 @@ func parseOptions(
 		opts.QueryID = q.desc.ID
 	}
 	if e.remoteRead {
-		allowExpired, err := boolParam(form, "allow_expired", false)
+		allowExpired, err := httpapi.BoolParam(form, "allow_expired", false)
 		if err != nil {
 			return nil, err
 		}
@@ -448,16 +448,4 @@ func hasNoStore(header http.Header) bool {
 		}
 	}
 	return false
-}
-
-func boolParam(form url.Values, name string, defaultValue bool) (bool, error) {
-	s := form.Get(name)
-	if s == "" {
-		return defaultValue, nil
-	}
-	on, err := strconv.ParseBool(s)
-	if err != nil {
-		return false, series.Errorf(series.Invalid, "invalid parameter %q: must be true or false, got %q", name, s)
-	}
-	return on, nil
 }

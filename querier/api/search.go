@@ -9,6 +9,7 @@ import (
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/metadata"
 
+	"github.com/varvedb/varve/pkg/httpapi"
 	"github.com/varvedb/varve/querier"
 )
 
@@ -16,7 +17,7 @@ import (
 // targets and would cache it across tenants.
 func (a *API) withMetadata(search http.Handler) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
-		include, err := boolParam(r.Form, "include_metadata", false)
+		include, err := httpapi.BoolParam(r.Form, "include_metadata", false)
 		if err == nil && include {
 			families, err := a.metadata(r, allFamilies)
 			if err != nil && !querier.AllowsPartialResponse(r.Context()) {

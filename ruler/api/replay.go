@@ -15,6 +15,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/pkg/httpapi"
 	"github.com/varvedb/varve/pkg/input"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/ruler/host"
@@ -92,11 +93,16 @@ func (h *handler) parseReplay(req *http.Request, tenant string, body []byte) (p 
 		return p, host.Invalid("start must be before end, and in the past")
 	}
 
+	withModel, err := httpapi.BoolParam(params, "gpu", false)
+	if err != nil {
+		return p, err
+	}
+
 	file := cmp.Or(params.Get("file"), "request")
 	if body, err = input.Text(body); err != nil {
 		return p, host.Invalid("%s: %w", file, err)
 	}
-	p.groups, p.model, err = h.Model.ParseReplay(req.Context(), tenant, file, body, params.Get("gpu") == "true")
+	p.groups, p.model, err = h.Model.ParseReplay(req.Context(), tenant, file, body, withModel)
 	return p, err
 }
 
@@ -190,12 +196,16 @@ func (h *handler) serveBackfill(w http.ResponseWriter, req *http.Request, tenant
 		return err
 	}
 	params := req.URL.Query()
-	dryRun, err := strconv.ParseBool(cmp.Or(params.Get("dry_run"), "false"))
+	dryRun, err := httpapi.BoolParam(params, "dry_run", false)
 	if err != nil {
-		return host.Invalid("dry_run must be true or false, got %q", params.Get("dry_run"))
+		return err
+	}
+	replace, err := httpapi.BoolParam(params, "replace", false)
+	if err != nil {
+		return err
 	}
 	mode := recompute.Adding
-	if params.Get("replace") == "true" {
+	if replace {
 		mode = recompute.Replacing
 	}
 	var past *recompute.Model

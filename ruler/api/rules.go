@@ -15,6 +15,7 @@ import (
 	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/httpapi"
 	"github.com/varvedb/varve/pkg/promparser"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/ruler/gpumodel"
@@ -125,8 +126,8 @@ func newRuleFilter(params url.Values) (f ruleFilter, err error) {
 	if f.selectors, err = parser.ParseMetricSelectors(params["match[]"]); err != nil {
 		return f, host.Invalid("match[]: %w", err)
 	}
-	if f.excludeAlerts, err = strconv.ParseBool(cmp.Or(params.Get("exclude_alerts"), "false")); err != nil {
-		return f, host.Invalid("exclude_alerts must be true or false, got %q", params.Get("exclude_alerts"))
+	if f.excludeAlerts, err = httpapi.BoolParam(params, "exclude_alerts", false); err != nil {
+		return f, err
 	}
 	f.params = params
 	return f, nil
