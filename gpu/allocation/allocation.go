@@ -33,7 +33,7 @@ func Metrics() []string {
 	return []string{
 		MetricAllocated, MetricShare, MetricWorkloadBusy, MetricWorkloadPower, MetricReporting, metricJobHost,
 		metricNodeReporting, metricNodeSilent, metricNodeWithdrawn, MetricNodeAbsent, MetricUnaccounted, metricReplicas,
-		CheckSeconds, metricSchedulerGPUs, metricQueuedJobs,
+		CheckSeconds, metricSchedulerGPUs, metricQueuedJobs, QuotaGPUs,
 	}
 }
 

@@ -14,6 +14,9 @@ const (
 	metricQueuedJobs    = source.ModelPrefix + "model_scheduler_queued_jobs"
 )
 
+// QuotaGPUs holds the quota of each "queue" of a scheduler. It is a part of the ledger, so that it is kept as long.
+const QuotaGPUs = "varve:ledger_quota_gpus"
+
 // statesOfTotals has the label "state" of metricSchedulerGPUs for each field.
 var statesOfTotals = map[source.Field]string{
 	source.FieldTotalCapacity: "capacity", source.FieldTotalAllocated: "allocated",
@@ -28,7 +31,7 @@ func (t *Tracker) recordSchedulerTotals(out *output.Writer) {
 	}
 	type part struct {
 		total
-		name string
+		name, queue string
 	}
 	firstRead := map[total]*source.Read{}
 	parts := map[part]float64{}
@@ -36,15 +39,22 @@ func (t *Tracker) recordSchedulerTotals(out *output.Writer) {
 		key := total{t.clusterOf(r), cmp.Or(r.Scheduler, r.Kind), r.Field}
 		if first := firstRead[key]; (first == nil || first == r.Read) && t.countsTowardTotal(r) {
 			firstRead[key] = r.Read
-			p := part{key, r.Part()}
+			p := part{total: key, name: r.Part()}
+			if r.Field == source.FieldQuota {
+				p.queue = r.First(r.Labels.Queue)
+			}
 			parts[p] = max(parts[p], r.Value)
 		}
 	}
 	for p, v := range parts {
-		if state, countsGPUs := statesOfTotals[p.field]; countsGPUs {
-			out.AddTotal(metricSchedulerGPUs, v, "cluster", p.cluster, "scheduler", p.scheduler, "state", state)
-		} else {
+		switch p.field {
+		case source.FieldQuota:
+			out.AddTotal(QuotaGPUs, v, "cluster", p.cluster, "queue", p.queue)
+		case source.FieldQueuedJobs:
 			out.AddTotal(metricQueuedJobs, v, "cluster", p.cluster, "scheduler", p.scheduler)
+		default:
+			state := statesOfTotals[p.field]
+			out.AddTotal(metricSchedulerGPUs, v, "cluster", p.cluster, "scheduler", p.scheduler, "state", state)
 		}
 	}
 }

@@ -48,6 +48,7 @@ const (
 	FieldTotalClaimed   Field = "scheduler_claimed_gpus"
 	FieldTotalQueued    Field = "scheduler_queued_gpus"
 	FieldQueuedJobs     Field = "scheduler_queued_jobs"
+	FieldQuota          Field = "scheduler_quota_gpus"
 
 	FieldCreateTime Field = "workload_create_timestamp_seconds"
 	FieldSubmitTime Field = "workload_submit_timestamp_seconds"
@@ -164,6 +165,7 @@ var Traits = map[Field]Trait{
 	FieldTotalClaimed:   ofScheduler | isTotal,
 	FieldTotalQueued:    ofScheduler | isTotal,
 	FieldQueuedJobs:     ofScheduler | isTotal,
+	FieldQuota:          ofScheduler | isTotal,
 
 	FieldMediaActivity:     IsFault | OfOwner,
 	FieldUtilization:       IsRecorded | OfOwner | OfHistory,

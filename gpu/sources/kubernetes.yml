@@ -8,6 +8,7 @@ labels:
   workload: [label_jobset_sigs_k8s_io_jobset_name, label_leaderworkerset_sigs_k8s_io_name, owner_name]
   kind: [owner_kind]
   state: [phase]
+  queue: [cluster_queue]
   replica: [label_leaderworkerset_sigs_k8s_io_group_index]
   resource: [resource, exported_container, container]
 # The pods of these controllers do not wait for each other.
@@ -105,3 +106,7 @@ fields:
           resource=~"(nvidia|amd).com.(gpu(.shared)?|mig.*|.px.nps.)|gpu.intel.com.(i915|xe)"}
       per: [cluster_queue, resource]
     - *slices
+  # Each replica of Kueue's controller exports the same quotas. Partitions and time slices are not whole GPUs.
+  scheduler_quota_gpus:
+    - metric: kueue_cluster_queue_nominal_quota{resource=~"(nvidia|amd).com.gpu|gpu.intel.com.(i915|xe)"}
+      per: [cluster_queue, flavor, resource]
