@@ -240,7 +240,8 @@ func TestExportsAreComplete(t *testing.T) {
 		}
 		require.Len(t, s.export("table=workloads"), n)
 		require.Contains(t, s.get("/?format=html", http.StatusOK), ">job1<")
-		text := s.get("/?format=text", http.StatusOK)
+		require.Regexp(t, `:\s+workloads\n$`, s.get("/?format=text", http.StatusOK))
+		text := s.get("/?format=text&all=true", http.StatusOK)
 		require.Contains(t, text, fmt.Sprintf("first 20 of %d rows", n))
 		require.Contains(t, text, fmt.Sprintf("job%d ", n-19))
 		require.NotContains(t, text, fmt.Sprintf("job%d ", n-20))

@@ -36,6 +36,7 @@ type data struct {
 	unowned                             tally.Amounts  // Empty for a part of the fleet.
 	tokens                              tokenTotals
 	runTotals                           runTotals
+	quotas                              quotaData
 	// Sums over each local day, or part of one, of the range and of the forecast's history.
 	seconds, joules, recorded, queued, failures tally.Timeline
 	// The faults and the GPU inventory at AsOf.
@@ -76,6 +77,9 @@ func (r *Request) read(ctx context.Context, query rules.QueryFunc) (*data, error
 		})
 	}
 	r.readRunTotals(ctx, query, rd, &d.runTotals)
+	if slices.Contains([]string{"", quotasTable, movesTable}, r.Table) {
+		rd.Go(func() error { return r.readQuotas(ctx, query, d) })
+	}
 	d.sides = r.ReadChecks(rd, r.Span())
 	if !r.SeesSubset() {
 		r.ReadUnowned(rd, &d.unowned, r.Span())
@@ -134,6 +138,9 @@ func (r *Request) readWorkloads(rd *tally.Reader, d *data) error {
 		if err := rd.Instant(&d.workloadCount, "count("+r.Total(metric, byWorkload, allocated)+")", r.End); err != nil {
 			return err
 		}
+	}
+	if r.isBrief { // It says only whether the table has rows.
+		return nil
 	}
 	var named []string
 	if d.workloadCount.Sum() > maxUnranked {

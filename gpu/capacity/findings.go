@@ -24,7 +24,7 @@ type Finding struct {
 func (b builder) findings(r *Report) []Finding {
 	all := []Finding{r.failureCost(), r.saving()}
 	if !b.SeesSubset() { // Whatever is hidden may rank higher.
-		all = []Finding{r.mostWaste(b.wasteHasCost()), r.failureCost(), r.worstGPU(), r.runOut(), r.saving()}
+		all = []Finding{r.mostWaste(b.wasteHasCost()), r.failureCost(), r.worstGPU(), r.runOut(), r.saving(), r.firstMove()}
 	}
 	return slices.DeleteFunc(all, func(f Finding) bool { return f.Answer == "" })
 }

@@ -30,7 +30,7 @@ func (r *Request) readRunTotals(ctx context.Context, query rules.QueryFunc, rd *
 	rd.StartInstant(&dst.interruptions, r.Total(run.TeamInterruptions, by), r.End)
 	rd.StartInstant(&dst.waitSeconds, r.Total(run.TeamWaitSeconds, by), r.End)
 	rd.StartInstant(&dst.waits, r.Total(run.TeamWaits, by), r.End)
-	if r.Table == "" || r.Table == goodputTable {
+	if r.shows(goodputTable) {
 		rd.Go(func() (err error) {
 			dst.notes, err = runs.DescribeMissing(ctx, query, r.Scope)
 			return err
@@ -45,24 +45,30 @@ func (b builder) phaseHours(id string, by []string, phases ...string) measure {
 	return sumOf(Column{ID: id, Title: titleOf(id), Unit: unitHours, Query: query}, groups, 3600)
 }
 
+// runTotal returns the measure of one of runTotals' sums.
+func (b builder) runTotal(metric string, sums tally.Amounts, by []string) measure {
+	return sumOf(Column{Query: b.Total(metric, by)}, sums.Groups(by...), 1)
+}
+
+func scaled(m measure, factor float64, unit string) measure {
+	column := Column{ID: m.ID, Title: m.Title, Unit: unit, Query: fmt.Sprintf("%s * %g", m.Query, factor)}
+	return measure{column, func(key string) float64 { return m.value(key) * factor }}
+}
+
+func (b builder) meanWait(by []string) measure {
+	seconds := ratio("meanWait", "Mean wait",
+		b.runTotal(run.TeamWaitSeconds, b.runTotals.waitSeconds, by), b.runTotal(run.TeamWaits, b.runTotals.waits, by))
+	return scaled(seconds, 1.0/3600, unitDuration)
+}
+
 // runMeasures describe the runs of the whole fleet, or of each team.
 func (b builder) runMeasures(by ...string) []measure {
-	total := func(metric string, sums tally.Amounts) measure {
-		return sumOf(Column{Query: b.Total(metric, by)}, sums.Groups(by...), 1)
-	}
-	scaled := func(m measure, factor float64, unit string) measure {
-		column := Column{ID: m.ID, Title: m.Title, Unit: unit, Query: fmt.Sprintf("%s * %g", m.Query, factor)}
-		return measure{column, func(key string) float64 { return m.value(key) * factor }}
-	}
 	t := b.runTotals
 	goodput := ratio("goodput", "Goodput, at most",
 		b.phaseHours(run.Productive, by, run.Productive), b.phaseHours("held", by, run.Phases()...))
-	wait := ratio("meanWait", "Mean wait", total(run.TeamWaitSeconds, t.waitSeconds), total(run.TeamWaits, t.waits))
 	interruptions := ratio("interruptionRate", "Interruptions",
-		total(run.TeamInterruptions, t.interruptions), total(run.TeamNodeSeconds, t.nodeSeconds))
-	return []measure{
-		goodput, scaled(wait, 1.0/3600, unitDuration), scaled(interruptions, 1000*86400, "per 1,000 node-days"),
-	}
+		b.runTotal(run.TeamInterruptions, t.interruptions, by), b.runTotal(run.TeamNodeSeconds, t.nodeSeconds, by))
+	return []measure{goodput, b.meanWait(by), scaled(interruptions, 1000*86400, "per 1,000 node-days")}
 }
 
 func (b builder) goodput() *Table {

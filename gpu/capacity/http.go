@@ -211,6 +211,8 @@ func (h *Handler) render(r *http.Request) (any, error) {
 		write := report.WriteText
 		if req.Table != "" {
 			write = report.writeTableAsText
+		} else if req.isBrief {
+			write = report.writeBrief
 		}
 		err = write(&out, width, params.Get("promql") == "true")
 	case "html":

@@ -56,7 +56,7 @@ func TestIncidents(t *testing.T) {
 	require.Equal(t, []string{"A100 | 1 | 1 | 12", "H100 | 5 | 4 | 3"},
 		report.lines("availability", "model nodeFailures incidents timeBetweenFailures"))
 	for _, format := range []string{"text", "html"} {
-		require.Regexp(t, "(?s)1 of 3.*2 of 3.*3 of 3", s.get("/?format="+format, http.StatusOK))
+		require.Regexp(t, "(?s)1 of 3.*2 of 3.*3 of 3", s.get("/?all=true&format="+format, http.StatusOK))
 	}
 }
 

@@ -68,6 +68,7 @@ type Column struct {
 // Units.
 const (
 	unitHours    = "GPU-hours"
+	unitGPUs     = "GPUs"
 	unitDuration = "hours"
 	unitRatio    = "ratio"
 	unitEnergy   = "kWh"
@@ -164,6 +165,7 @@ func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, erro
 	}
 	report.Tables = []*Table{
 		b.teams(), b.months(), b.corrections(), b.users(), b.workloads(), b.oversized(), b.tokenCosts(), b.goodput(),
+		b.quotaTable(), b.moves(),
 		b.failureCosts(), b.unexplained(), b.maintenance(), b.offenders(),
 		b.reliabilityTable("causes", "Failures by cause", "cause", "model"),
 		b.reliabilityTable("availability", "Availability by model", "model"),
@@ -609,7 +611,7 @@ func (b builder) coverageNotes() (notes []string) {
 }
 
 func (b builder) notes() []string {
-	return append(b.ledgerNotes(), tally.DescribeOmissions(b.Omissions, b.Span())...)
+	return slices.Concat(b.ledgerNotes(), tally.DescribeOmissions(b.Omissions, b.Span()), b.quotaNotes())
 }
 
 func (b builder) ledgerNotes() []string {

@@ -222,7 +222,7 @@ func TestRestrictedCredential(t *testing.T) {
 	s, end := newLedger(t, 35, func(int) float64 { return 50 })
 	s.add(end, 1e9, ledger.RackSeconds) // It includes the time of other teams.
 	ctx := tenant.Restrict(t.Context(), []*labels.Matcher{labels.MustNewMatcher(labels.MatchRegexp, "team", "a|")})
-	r := httptest.NewRequestWithContext(ctx, http.MethodPost, "/", strings.NewReader("format=text"))
+	r := httptest.NewRequestWithContext(ctx, http.MethodPost, "/", strings.NewReader("format=text&all=true"))
 	r.Header.Set("Content-Type", "application/x-www-form-urlencoded")
 	w := httptest.NewRecorder()
 	s.handler(Settings{}, end).ServeHTTP(w, r)
@@ -258,7 +258,7 @@ func TestFormats(t *testing.T) {
 	// A mean of 81 idle GPUs for 168 hours makes 13,608 GPU-hours, at 2 EUR each.
 	require.Regexp(t, `Cost of waste +27,216\.00 EUR`, text)
 	require.Contains(t, text, "2.00 EUR per GPU-hour")
-	require.NotRegexp(t, `.{81}`, get("format=text", http.StatusOK))
+	require.NotRegexp(t, `.{81}`, get("format=text&all=true", http.StatusOK))
 	require.Regexp(t, `.{81}`, get("format=text&width=200", http.StatusOK))
 	require.Contains(t, get("format=text&width=3", http.StatusBadRequest), "width must be")
 	require.Contains(t, text, "sum_over_time(varve:ledger_team_seconds")

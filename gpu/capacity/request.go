@@ -50,10 +50,14 @@ type Request struct {
 	operator    string
 	byCost      bool // Sort teams, users and workloads by their cost instead of their waste.
 	limit       int  // The most rows in a table, or 0 for all.
+	isBrief     bool // Show only the findings and the main totals.
 	runs        runs.Options
 	purchase    purchase.Options
 	department  string // It limits the tables budgets and growth.
 }
+
+// shows reports whether the rows of a table are part of the answer.
+func (r *Request) shows(table string) bool { return r.Table == table || (r.Table == "" && !r.isBrief) }
 
 const (
 	// textRows is the default limit in text. Other formats are complete by default.
@@ -141,6 +145,9 @@ func (r *Request) parseRows(params url.Values) (err error) {
 	if r.department != "" && r.Table != budgetsTable && r.Table != growthTable {
 		return errors.New("department applies only to the tables budgets and growth")
 	}
+	// Whoever sorts, shortens or divides the tables wants to see them.
+	wantsTables := params.Get("all") == "true" || cmp.Or(order, params.Get("limit"), params.Get("period")) != ""
+	r.isBrief = format == "text" && r.Table == "" && !wantsTables
 	if format == "text" && (r.Table == "" || r.Table == runsTable) { // Any other table is complete in every format.
 		r.limit = textRows
 	}

@@ -24,19 +24,8 @@ const (
 func (r *Report) WriteText(out io.Writer, width int, queries bool) error {
 	w := &textWriter{width: width, showQueries: queries}
 	r.writeHeading(w)
-	for _, f := range r.Findings {
-		w.section(f.Title + ": " + f.Answer)
-		w.paragraph("  ", f.Detail)
-	}
-
-	if slices.ContainsFunc(r.Summary, func(f Figure) bool { return f.Value != nil && f.Value != 0.0 }) {
-		w.section("")
-		w.table(r.summaryColumns())
-		w.paragraph("", "The busy share leaves out unknown time. The wasted share is that of the time that teams pay for.")
-	}
-	for _, f := range r.Summary {
-		w.query(f.Title, f.Query)
-	}
+	r.writeFindings(w)
+	r.writeFigures(w, r.Summary)
 
 	for _, f := range r.Forecasts {
 		w.section(r.forecastTitle(f))
@@ -47,9 +36,37 @@ func (r *Report) WriteText(out io.Writer, width int, queries bool) error {
 	}
 
 	for _, t := range r.Tables {
-		if t.TotalRows > 0 && !repeatsTeams(t) {
+		if isWorthShowing(t) {
 			r.writeTable(w, t)
 		}
+	}
+	_, err := io.WriteString(out, w.String())
+	return err
+}
+
+// mainFigures are the IDs of the totals that a brief report has.
+var mainFigures = []string{
+	"teamCost", "unattributedCost", "operatorCost", "total", "busyShare", "wasteRatio", "wasteCost",
+}
+
+// writeBrief is like WriteText, but writes about one screen. It names the tables in place of showing them.
+func (r *Report) writeBrief(out io.Writer, width int, queries bool) error {
+	w := &textWriter{width: width, showQueries: queries}
+	r.writeHeading(w)
+	r.writeFindings(w)
+	r.writeFigures(w, slices.DeleteFunc(slices.Clone(r.Summary), func(f Figure) bool {
+		return !slices.Contains(mainFigures, f.ID)
+	}))
+
+	var ids []string
+	for _, t := range r.Tables {
+		if isWorthShowing(t) {
+			ids = append(ids, t.ID)
+		}
+	}
+	if len(ids) > 0 {
+		w.section("For all figures and tables, add --all. For one, add --table=NAME --format=text:")
+		w.paragraph("  ", strings.Join(ids, ", "))
 	}
 	_, err := io.WriteString(out, w.String())
 	return err
@@ -78,6 +95,27 @@ func (r *Report) writeHeading(w *textWriter) {
 	}
 }
 
+func (r *Report) writeFindings(w *textWriter) {
+	if len(r.Findings) > 0 {
+		w.section("")
+	}
+	for _, f := range r.Findings {
+		w.paragraph("", f.Title+": "+f.Answer)
+		w.paragraph("  ", f.Detail)
+	}
+}
+
+func (r *Report) writeFigures(w *textWriter, figures []Figure) {
+	if slices.ContainsFunc(figures, func(f Figure) bool { return f.Value != nil && f.Value != 0.0 }) {
+		w.section("")
+		w.table(r.figureColumns(figures))
+		w.paragraph("", "The busy share leaves out unknown time. The wasted share is that of the time that teams pay for.")
+	}
+	for _, f := range figures {
+		w.query(f.Title, f.Query)
+	}
+}
+
 func (r *Report) writeTable(w *textWriter, t *Table) {
 	w.section(t.Title)
 	for _, warning := range t.Warnings {
@@ -96,6 +134,8 @@ func (r *Report) writeTable(w *textWriter, t *Table) {
 		w.query(c.Title, c.Query)
 	}
 }
+
+func isWorthShowing(t *Table) bool { return t.TotalRows > 0 && !repeatsTeams(t) }
 
 // repeatsTeams reports whether t is the table of users, but no exporter has named a user.
 func repeatsTeams(t *Table) bool {
@@ -116,9 +156,9 @@ type textColumn struct {
 	width       int
 }
 
-func (r *Report) summaryColumns() []textColumn {
+func (r *Report) figureColumns(figures []Figure) []textColumn {
 	var titles, values []string
-	for _, f := range r.Summary {
+	for _, f := range figures {
 		titles = append(titles, f.Title)
 		values = append(values, r.format(f.Column, f.Value)+" "+r.unit(f.Column))
 	}

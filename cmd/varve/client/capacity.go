@@ -1,16 +1,23 @@
 package client
 
 import (
+	"bytes"
 	"cmp"
 	"errors"
 	"fmt"
 	"io"
 	"net/url"
+	"os"
+	"path/filepath"
+	"slices"
 	"strconv"
+	"strings"
+	"time"
 
 	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/gpu/capacity"
 	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/httpapi"
 )
 
@@ -32,9 +39,11 @@ type capacityCmd struct {
 	EnergyPrice string   `placeholder:"PRICE" help:"Price of a kWh. Defaults to the server's --capacity.energy-price."`
 	Currency    string   `placeholder:"NAME" help:"Currency of the prices."`
 
-	Format string `enum:"auto,text,json,html,csv" default:"auto" help:"Output format. One of: ${enum}. The default is text, or CSV with any --table but purchase. HTML is a self-contained web page with charts."`
-	Table  string `placeholder:"NAME" help:"Print all rows of one table, as CSV, JSON or text: teams, months, corrections, budgets, growth for the workloads of a team or department that grew most, users, workloads, oversized for those that fit a smaller MIG profile, tokens, goodput, failures, unexplained, maintenance, offenders, causes, availability, models, racks, clusters, reconciliation, periods, or focus for FinOps FOCUS 1.2. The table purchase plans how many GPUs to buy. The table runs lists jobs, and prints only as many as --limit, which defaults to 20 in text."`
-	PromQL bool   `name:"promql" help:"Show the query behind each figure. JSON and HTML always include them."`
+	Format string `enum:"auto,text,json,html,csv" default:"auto" help:"Output format. One of: ${enum}. The default follows the extension of --output, and is otherwise text, or CSV with any --table but purchase. HTML is a self-contained web page with charts."`
+	Output string `type:"path" placeholder:"FILE" help:"Write to this file instead of standard output. {date} in its name stands for today's date. If the command fails, the file stays as it was."`
+	All    bool   `help:"Print all figures, forecasts and tables as text, not only the findings and the main totals. --sort, --limit and --period imply it. JSON and HTML are always complete."`
+	Table  string `placeholder:"NAME" help:"Print all rows of one table, as CSV, JSON or text: teams, months, corrections, budgets, growth for the workloads of a team or department that grew most, users, workloads, oversized for those that fit a smaller MIG profile, tokens, goodput, quotas, moves for the quota to move, failures, unexplained, maintenance, offenders, causes, availability, models, racks, clusters, reconciliation, periods, or focus for FinOps FOCUS 1.2. The table purchase plans how many GPUs to buy. The table runs lists jobs, and prints only as many as --limit, which defaults to 20 in text."`
+	PromQL bool   `name:"promql" help:"Show the query behind each figure that is printed. JSON and HTML always include them."`
 	Width  int    `placeholder:"N" help:"Width of the text in characters. Wider tables are printed in parts. Defaults to the terminal's width, or else 80."`
 
 	Runs     runFlags      `embed:""`
@@ -66,6 +75,8 @@ func (*capacityCmd) Help() string {
 	return `Examples:
 
 	varve capacity --range=last-week
+	varve capacity --range=last-week --all | less
+	varve capacity --range=last-week --output='capacity-{date}.html'
 	varve capacity --range=last-month --timezone=Asia/Tokyo --price=H100=2.50 --price=1.20 --format=html > report.html
 	varve capacity --range=7d --team=robotics --sort=cost
 	varve capacity --range=7d --table=runs --user=ada --sort=goodput --order=asc --format=text
@@ -77,6 +88,9 @@ func (c *capacityCmd) listsRuns() bool { return c.Table == "runs" }
 
 // Validate is called by the flag parser.
 func (c *capacityCmd) Validate() error {
+	if c.All && c.Table != "" {
+		return errors.New("--all and --table can't be used together")
+	}
 	if c.listsRuns() {
 		return nil
 	}
@@ -93,7 +107,12 @@ func (c *capacityCmd) Validate() error {
 // outputFormat resolves --format=auto, and checks that the format fits --table.
 func (c *capacityCmd) outputFormat() (string, error) {
 	oneTable := c.Table != ""
-	switch c.Format {
+	format := c.Format
+	extension := strings.ToLower(strings.TrimPrefix(filepath.Ext(c.Output), "."))
+	if format == "auto" && slices.Contains([]string{"json", "html", "csv"}, extension) {
+		format = extension
+	}
+	switch format {
 	case "auto":
 		if oneTable && c.Table != "purchase" { // A plan is for people to read.
 			return "csv", nil
@@ -108,10 +127,30 @@ func (c *capacityCmd) outputFormat() (string, error) {
 			return "", errors.New("--table requires --format=csv, --format=json or --format=text")
 		}
 	}
-	return c.Format, nil
+	return format, nil
 }
 
 func (c *capacityCmd) Run(e cli.Env) error {
+	if c.Output == "" {
+		return c.print(e)
+	}
+	path := strings.ReplaceAll(c.Output, "{date}", e.Now().Format(time.DateOnly))
+	// The file is replaced, which must not happen to a link such as /dev/stdout.
+	if info, err := os.Lstat(path); err == nil && !info.Mode().IsRegular() {
+		return fmt.Errorf("--output: %s is not a regular file", path)
+	}
+	var report bytes.Buffer
+	e.Stdout = &report
+	if err := c.print(e); err != nil {
+		return err
+	}
+	if err := disk.WriteFile(path, report.Bytes()); err != nil {
+		return fmt.Errorf("--output: %w", err)
+	}
+	return nil
+}
+
+func (c *capacityCmd) print(e cli.Env) error {
 	format, err := c.outputFormat()
 	if err != nil {
 		return err
@@ -140,6 +179,7 @@ func (c *capacityCmd) Run(e cli.Env) error {
 		"offset":       {strconv.Itoa(c.Runs.Offset)},
 		"period":       {c.Period},
 		"format":       {format},
+		"all":          {strconv.FormatBool(c.All)},
 		"promql":       {strconv.FormatBool(c.PromQL)},
 		"width":        {strconv.Itoa(cmp.Or(c.Width, terminalWidth(e.Stdout)))},
 	}

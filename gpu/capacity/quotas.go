@@ -1,0 +1,244 @@
+package capacity
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/varvedb/varve/gpu/allocation"
+	"github.com/varvedb/varve/gpu/capacity/org"
+	"github.com/varvedb/varve/gpu/capacity/tally"
+	"github.com/varvedb/varve/gpu/ledger"
+	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/tenant"
+)
+
+const (
+	quotasTable = "quotas"
+	movesTable  = "moves"
+	// quotaSlack is the difference in GPUs that is due to rounding.
+	quotaSlack = 1e-6
+)
+
+// quotaData compares the use of each team with its quota, hour by hour.
+type quotaData struct {
+	teams map[string]*quotaUse // Empty if no team has a quota.
+	hours float64              // The time that the ledger has recorded.
+}
+
+// quotaUse has the sums of one team.
+type quotaUse struct {
+	gpuHours, peak float64
+	// These cover the hours in which the team had a quota. All but timeAbove are GPU-hours.
+	granted, above, unused, timeAbove float64
+	latest                            *quotaTerm // Nil if the team never had a quota.
+	isCurrent                         bool       // The team had a quota in the last recorded hour.
+}
+
+// add accounts for the mean number of GPUs that a team held in the recorded part of an hour. quota may be NaN.
+func (u *quotaUse) add(hours, gpus, quota float64) {
+	u.gpuHours += hours * gpus
+	u.peak = max(u.peak, gpus)
+	u.isCurrent = !math.IsNaN(quota)
+	if !u.isCurrent {
+		return
+	}
+	u.granted += hours * quota
+	u.unused += hours * max(0, quota-gpus)
+	if gpus > quota+quotaSlack {
+		u.above += hours * (gpus - quota)
+		u.timeAbove += hours
+	}
+	if u.latest == nil || math.Abs(quota-u.latest.quota) > quotaSlack {
+		u.latest = &quotaTerm{quota: quota, hoursByGPUs: map[int]float64{}}
+	}
+	u.latest.add(hours, gpus)
+}
+
+// quotaSources says where each team's quota comes from, between two dates of the organization file.
+type quotaSources struct {
+	file   map[string]org.Team
+	claims map[string][]string // The teams for which the file names each queue.
+}
+
+func (r *Request) quotaSourcesAt(at time.Time) quotaSources {
+	s := quotaSources{file: map[string]org.Team{}, claims: map[string][]string{}}
+	for _, t := range r.Organization.Teams(at) {
+		s.file[t.Name] = t
+		s.claims[t.Queue] = append(s.claims[t.Queue], t.Name)
+	}
+	return s
+}
+
+// quotaOf returns a team's quota or NaN, given those of the queues. The file's quotas are for all clusters together.
+func (s quotaSources) quotaOf(team string, queues map[string]float64, isOneCluster bool) float64 {
+	entry := s.file[team]
+	queue := cmp.Or(entry.Queue, team)
+	quota, isExported := queues[queue]
+	isShared := slices.ContainsFunc(s.claims[queue], func(other string) bool { return other != team })
+	switch {
+	case entry.HasQuota && !isOneCluster:
+		return entry.Quota
+	case !entry.HasQuota && isExported && !isShared:
+		return quota
+	}
+	return math.NaN()
+}
+
+// readQuotas reads the hours of the teams that the request may see, unless there is no quota at all.
+func (r *Request) readQuotas(ctx context.Context, query rules.QueryFunc, d *data) error {
+	// Quotas and the recorded time belong to no team, so they would be hidden from a team. Only teams that the
+	// credential reads in full are looked up in the results.
+	everything := tenant.Unrestrict(ctx)
+	fleet := tally.Scope{Start: r.Start, End: r.End, Cluster: r.Cluster}
+
+	var exported tally.Amounts
+	rd := tally.NewReader(everything, query)
+	if err := rd.Instant(&exported, fleet.Peak(allocation.QuotaGPUs, nil), r.End); err != nil {
+		return err
+	}
+	hasQuota := func(t org.Team) bool { return t.HasQuota }
+	setsQuota := func(at time.Time) bool {
+		return at.Before(r.End) && slices.ContainsFunc(r.Organization.Teams(at), hasQuota)
+	}
+	if len(exported) == 0 && !slices.ContainsFunc(r.Organization.Changes(), setsQuota) {
+		return nil
+	}
+
+	teams, err := r.quotaTeams(ctx, query)
+	if err != nil {
+		return err
+	}
+	q := quotaData{teams: map[string]*quotaUse{}}
+	for _, team := range teams {
+		q.teams[team] = &quotaUse{}
+	}
+	// A month at a time bounds the memory.
+	for _, month := range r.Span().Split(r.Span().Starts("month")) {
+		if err := r.readQuotaHours(tally.NewReader(everything, query), fleet, month, &q); err != nil {
+			return err
+		}
+	}
+	for _, use := range q.teams {
+		if use.latest != nil {
+			d.quotas = q
+		}
+	}
+	return nil
+}
+
+// quotaTeams returns the teams of the ledger and of the organization file that the request sees in full.
+func (r *Request) quotaTeams(ctx context.Context, query rules.QueryFunc) ([]string, error) {
+	read := func(ctx context.Context) (map[string]float64, error) {
+		var seconds tally.Amounts
+		total := r.Total(ledger.TeamSeconds, []string{"team"}, tally.InState(tally.AllocatedStates...))
+		err := tally.NewReader(ctx, query).Instant(&seconds, total, r.End)
+		return valuesBy(seconds, "team"), err
+	}
+	own, err := read(ctx)
+	if err != nil {
+		return nil, err
+	}
+	isWhole, err := tally.WholeTeams(ctx, own, read)
+	if err != nil {
+		return nil, err
+	}
+	teams := slices.Collect(maps.Keys(own))
+	for _, t := range r.Organization.Teams(r.End.Add(-time.Nanosecond)) {
+		teams = append(teams, t.Name)
+	}
+	return slices.DeleteFunc(teams, func(team string) bool {
+		isChosen := r.Team == "" || team == r.Team
+		return team == "" || !isChosen || !isWhole(team)
+	}), nil
+}
+
+// valuesBy returns the result of a query that sums by one label.
+func valuesBy(sums tally.Amounts, label string) map[string]float64 {
+	values := make(map[string]float64, len(sums))
+	for _, x := range sums {
+		values[x.Get(label)] = x.Value
+	}
+	return values
+}
+
+// readQuotaHours adds the hours of a span to dst.
+func (r *Request) readQuotaHours(rd *tally.Reader, fleet tally.Scope, span tally.Span, dst *quotaData) error {
+	held, recorded, exported := tally.Timeline{}, tally.Timeline{}, tally.Timeline{}
+	steps := span.EveryHour()
+	allocated := tally.InState(tally.AllocatedStates...)
+	rd.StartTimeline(held, r.SumOver(ledger.TeamSeconds, time.Hour, []string{"team"}, allocated), steps)
+	rd.StartTimeline(recorded, fleet.SumOver(ledger.RecordedSeconds, time.Hour, nil), steps)
+	// A mean does not fall when Kueue misses some scrapes.
+	means := fmt.Sprintf("sum by (queue) (avg_over_time(%s[1h]))", fleet.Selector(allocation.QuotaGPUs))
+	rd.StartTimeline(exported, means, steps)
+	if _, err := rd.Wait(); err != nil { // The report's other queries have the same warnings.
+		return err
+	}
+
+	for _, part := range span.Split(r.Organization.Changes()) {
+		sources := r.quotaSourcesAt(part.Start)
+		for hour := tally.HourEnd(part.Start); hour.Before(part.End); hour = hour.Add(time.Hour) {
+			length := recorded[hour.Unix()].Sum()
+			if length == 0 {
+				continue
+			}
+			dst.hours += length / 3600
+			seconds, queues := valuesBy(held[hour.Unix()], "team"), valuesBy(exported[hour.Unix()], "queue")
+			for team, use := range dst.teams {
+				use.add(length/3600, seconds[team]/length, sources.quotaOf(team, queues, r.Cluster != ""))
+			}
+		}
+	}
+	return nil
+}
+
+func (b builder) quotaTable() *Table {
+	by := []string{"team"}
+	teams := b.quotas.teams
+	ofQuota := func(id, title, unit string, value func(*quotaUse) float64) measure {
+		return measure{Column: Column{ID: id, Title: title, Unit: unit}, value: func(team string) float64 {
+			if teams[team].latest == nil {
+				return math.NaN()
+			}
+			return value(teams[team])
+		}}
+	}
+	query := fmt.Sprintf("%s / scalar(%s)",
+		b.Total(ledger.TeamSeconds, by, tally.InState(tally.AllocatedStates...)), b.Total(ledger.RecordedSeconds, nil))
+	use := measure{
+		Column: Column{ID: "use", Title: "Mean use", Unit: unitGPUs, Query: query},
+		value:  func(team string) float64 { return teams[team].gpuHours / b.quotas.hours },
+	}
+	peak := measure{
+		Column: Column{ID: "peak", Title: "Peak use", Unit: unitGPUs},
+		value:  func(team string) float64 { return teams[team].peak },
+	}
+	t := table(quotasTable, "Quotas", by, slices.Collect(maps.Keys(teams)), []measure{
+		ofQuota("quota", "Quota", unitGPUs, func(u *quotaUse) float64 { return u.latest.quota }), use, peak,
+		ofQuota("timeAbove", "Time above quota", unitDuration, func(u *quotaUse) float64 { return u.timeAbove }),
+		ofQuota("above", "Use above quota", unitHours, func(u *quotaUse) float64 { return u.above }),
+		ofQuota("unused", "Unused quota", unitHours, func(u *quotaUse) float64 { return u.unused }),
+		ofQuota("unusedRatio", "Unused share", unitRatio, func(u *quotaUse) float64 { return u.unused / u.granted }),
+		b.meanWait(by),
+	}, use)
+	t.Note = "Use is the GPUs that a team holds. Each hour that the ledger has recorded compares the mean use with the " +
+		"quota of that hour, so shorter peaks do not show. The column of quotas has the latest."
+	if b.Cluster != "" {
+		t.Note += " The quotas of the organization file are left out, because they are for all clusters together."
+	}
+	return t
+}
+
+// quotaNotes explain an empty table to whoever has asked for it.
+func (b builder) quotaNotes() []string {
+	if len(b.quotas.teams) > 0 || (b.Table != quotasTable && b.Table != movesTable) {
+		return nil
+	}
+	return []string{"No team of this report has a quota in the hours that the ledger has recorded. Quotas come from " +
+		"Kueue or the organization file. See docs/guides/budgets.md."}
+}
