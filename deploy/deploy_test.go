@@ -315,7 +315,8 @@ func TestSystemdUnit(t *testing.T) {
 		t.Skip("systemd-analyze is not installed, skipping the syntax check")
 	}
 	// Ignore the error about the varve binary, which is not installed.
-	out, _ := exec.Command(tool, "verify", "--man=no", "systemd/varve.service").CombinedOutput()
+	out, _ := exec.Command(tool, "verify", "--man=no",
+		"systemd/varve.service", "systemd/varve-report.service", "systemd/varve-report.timer").CombinedOutput()
 	for line := range strings.Lines(string(out)) {
 		if strings.TrimSpace(line) != "" && !strings.Contains(line, "is not executable: No such file") {
 			t.Error(strings.TrimSpace(line))

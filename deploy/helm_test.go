@@ -426,6 +426,8 @@ func existingSecret(t *testing.T, name string) map[string][]byte {
 		return map[string][]byte{"bucket.yaml": []byte("{type: GCS, config: {bucket: varve}}")}
 	case "my-cluster":
 		return map[string][]byte{"cluster-secret": base64.StdEncoding.AppendEncode(nil, []byte(rand.Text()+rand.Text()))}
+	case "my-token":
+		return map[string][]byte{"token": []byte(testToken)}
 	case "my-alertmanager":
 		return map[string][]byte{"http-config.yaml": []byte("authorization: {credentials: token}")}
 	}
@@ -780,6 +782,8 @@ func TestHelmInvalidValues(t *testing.T) {
 		{fullValues + " --set=config.capacity.price={1}", "config.capacity.price is set by the chart"},
 		{"--set=backup.enabled=true,backup.existingSecret=a", "backup needs objstore.config"},
 		{clusterValues + " --set=backup.enabled=true", "exactly one of backup.destination"},
+		{"--set=report.enabled=true", `report.existingClaim is required.*\n- report.tokenSecret is required`},
+		{"--set=report.file=../a.html", "/report/file"},
 		{"--set=dashboards.varveURL=example.net", "/dashboards/varveURL"},
 		{"--set=ingress.enabled=true", "ingress.host is required"},
 		{"--set=serviceMonitor.enabled=true", "serviceMonitor.tokenSecret is required"},

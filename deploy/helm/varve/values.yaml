@@ -160,6 +160,23 @@ backup:
     limits: {memory: 2Gi}
   scratchSize: 10Gi # For the files that are being copied.
 
+# A CronJob that runs `varve capacity`, and leaves a file on a volume. It inherits only the labels and scheduling in
+# pod, and can also set annotations, extraVolumes and extraVolumeMounts. With tls.existingSecret, that Secret needs the
+# key ca.crt, and a certificate for NAME-read.NAMESPACE.svc. See docs/guides/budgets.md.
+report:
+  enabled: false
+  schedule: "0 13 * * 1" # By then, the week has ended in every time zone.
+  timeZone: Etc/UTC
+  existingClaim: "" # Required. The PersistentVolumeClaim for the files.
+  tokenSecret: "" # A Secret with a token under the key token. It needs the read scope.
+  tenant: "" # Defaults to the token's only tenant.
+  range: last-week
+  file: capacity-{date}.html # The extension chooses the format. The date is that of the run, in UTC.
+  extraArgs: [] # Further flags of varve capacity, such as --cluster=east.
+  resources:
+    requests: {cpu: 50m, memory: 256Mi}
+    limits: {memory: 1Gi}
+
 # On OpenShift, which assigns the IDs, set fsGroup to null.
 podSecurityContext:
   runAsNonRoot: true

@@ -15,6 +15,11 @@ app.kubernetes.io/name: varve-oauth2-proxy
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end -}}
 
+{{- define "varve.reportSelector" -}}
+app.kubernetes.io/name: varve-report
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end -}}
+
 {{/* These change in upgrades, so they must stay out of selectors and volume claim templates, which are immutable. */}}
 {{- define "varve.labels" -}}
 {{ include "varve.selector" . }}

@@ -59,6 +59,11 @@ spec:
             matchLabels:
               {{- include "varve.proxySelector" $ | nindent 14 }}
         {{- end }}
+        {{- if $.Values.report.enabled }}
+        - podSelector:
+            matchLabels:
+              {{- include "varve.reportSelector" $ | nindent 14 }}
+        {{- end }}
       {{- end }}
     {{- if $cluster }}
     - ports:

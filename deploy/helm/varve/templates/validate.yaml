@@ -86,6 +86,15 @@
   {{- end -}}
 {{- end -}}
 
+{{- if $v.report.enabled -}}
+  {{- if not $v.report.existingClaim -}}
+    {{- $errors = append $errors "report.existingClaim is required. It names the volume that keeps the files." -}}
+  {{- end -}}
+  {{- if not (or $v.report.tokenSecret (has "read" $v.auth.anonymousScopes)) -}}
+    {{- $errors = append $errors "report.tokenSecret is required, unless auth.anonymousScopes has read." -}}
+  {{- end -}}
+{{- end -}}
+
 {{- if and $v.ingress.enabled (not $v.ingress.host) -}}
   {{- $errors = append $errors "ingress.host is required." -}}
 {{- end -}}
