@@ -105,7 +105,7 @@ func TestHelmReport(t *testing.T) {
 	r = render(t, "--set=report.enabled=true,report.existingClaim=reports,auth.anonymousScopes={read}")
 	require.Equal(t, []string{
 		"capacity", "--url=http://varve-read.metrics.svc:9433", "--range=last-week",
-		"--output=/var/lib/varve/capacity-{date}.html",
+		"--output-file=/var/lib/varve/capacity-{date}.html",
 	}, r.cronJobs["varve-report"].Spec.JobTemplate.Spec.Template.Spec.Containers[0].Args)
 }
 
@@ -139,7 +139,7 @@ func TestSystemdReport(t *testing.T) {
 	})
 	t.Run("a link is not replaced", func(t *testing.T) {
 		require.NoError(t, os.Symlink(root+"/ca.crt", root+"/link"))
-		out, err := s.run([]string{"capacity", "--output=" + root + "/link"}, env...)
+		out, err := s.run([]string{"capacity", "--output-file=" + root + "/link"}, env...)
 		require.Error(t, err)
 		require.Contains(t, out, "is not a regular file")
 	})

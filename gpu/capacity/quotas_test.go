@@ -120,7 +120,8 @@ func TestQuotas(t *testing.T) {
 
 func TestWithoutQuotas(t *testing.T) {
 	s := newCosts(t)
-	require.Regexp(t, `(?s)No team of this report has a quota.*no rows`, s.get("/?table=quotas&format=text", http.StatusOK))
+	text := s.get("/?table=quotas&format=text", http.StatusOK)
+	require.Regexp(t, `(?s)No team of this report has a quota.*no rows`, text)
 	require.NotRegexp(t, `(?i)quota|moves`, s.get("/?format=text", http.StatusOK))
 }
 
@@ -133,7 +134,7 @@ func newMoves(t *testing.T) *Handler {
 		quota, usual, peak, wait float64
 		peakHours                int
 	}{
-		{name: "roomy", quota: 20, usual: 10, peak: 19, peakHours: 2},               // 1% of the hours is rare. It can give 10.
+		{name: "roomy", quota: 20, usual: 10, peak: 19, peakHours: 2},               // Its peak is rare. It can give 10.
 		{name: "bursty", quota: 20, usual: 10, peak: 16.5, peakHours: 3},            // It keeps 17, and can give 3.
 		{name: "borrower", quota: 8, usual: 8, peak: 16, peakHours: 21},             // It lacks 8.
 		{name: "waiter", quota: 40, usual: 20, peak: 36, peakHours: 21, wait: 0.25}, // It gets up to 10, and gives none.

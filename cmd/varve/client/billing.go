@@ -25,7 +25,7 @@ type billingCloseCmd struct {
 }
 
 func (c *billingCloseCmd) Run(e cli.Env) error {
-	command := "varve capacity --range=" + c.Month
+	command := "varve capacity --all --range=" + c.Month
 	if c.Tenant != "" {
 		command += " --tenant=" + c.Tenant
 	}

@@ -39,8 +39,8 @@ type capacityCmd struct {
 	EnergyPrice string   `placeholder:"PRICE" help:"Price of a kWh. Defaults to the server's --capacity.energy-price."`
 	Currency    string   `placeholder:"NAME" help:"Currency of the prices."`
 
-	Format string `enum:"auto,text,json,html,csv" default:"auto" help:"Output format. One of: ${enum}. The default follows the extension of --output, and is otherwise text, or CSV with any --table but purchase. HTML is a self-contained web page with charts."`
-	Output string `type:"path" placeholder:"FILE" help:"Write to this file instead of standard output. {date} in its name stands for today's date. If the command fails, the file stays as it was."`
+	Format string `enum:"auto,text,json,html,csv" default:"auto" help:"Output format. One of: ${enum}. The default follows the extension of --output-file, and is otherwise text, or CSV with any --table but purchase. HTML is a self-contained web page with charts."`
+	File   string `name:"output-file" type:"path" placeholder:"FILE" help:"Write to this file instead of standard output. {date} in its name stands for today's date. If the command fails, the file stays as it was."`
 	All    bool   `help:"Print all figures, forecasts and tables as text, not only the findings and the main totals. --sort, --limit and --period imply it. JSON and HTML are always complete."`
 	Table  string `placeholder:"NAME" help:"Print all rows of one table, as CSV, JSON or text: teams, months, corrections, budgets, growth for the workloads of a team or department that grew most, users, workloads, oversized for those that fit a smaller MIG profile, tokens, goodput, quotas, moves for the quota to move, failures, unexplained, maintenance, offenders, causes, availability, models, racks, clusters, reconciliation, periods, or focus for FinOps FOCUS 1.2. The table purchase plans how many GPUs to buy. The table runs lists jobs, and prints only as many as --limit, which defaults to 20 in text."`
 	PromQL bool   `name:"promql" help:"Show the query behind each figure that is printed. JSON and HTML always include them."`
@@ -76,7 +76,7 @@ func (*capacityCmd) Help() string {
 
 	varve capacity --range=last-week
 	varve capacity --range=last-week --all | less
-	varve capacity --range=last-week --output='capacity-{date}.html'
+	varve capacity --range=last-week --output-file='capacity-{date}.html'
 	varve capacity --range=last-month --timezone=Asia/Tokyo --price=H100=2.50 --price=1.20 --format=html > report.html
 	varve capacity --range=7d --team=robotics --sort=cost
 	varve capacity --range=7d --table=runs --user=ada --sort=goodput --order=asc --format=text
@@ -108,7 +108,7 @@ func (c *capacityCmd) Validate() error {
 func (c *capacityCmd) outputFormat() (string, error) {
 	oneTable := c.Table != ""
 	format := c.Format
-	extension := strings.ToLower(strings.TrimPrefix(filepath.Ext(c.Output), "."))
+	extension := strings.ToLower(strings.TrimPrefix(filepath.Ext(c.File), "."))
 	if format == "auto" && slices.Contains([]string{"json", "html", "csv"}, extension) {
 		format = extension
 	}
@@ -131,13 +131,13 @@ func (c *capacityCmd) outputFormat() (string, error) {
 }
 
 func (c *capacityCmd) Run(e cli.Env) error {
-	if c.Output == "" {
+	if c.File == "" {
 		return c.print(e)
 	}
-	path := strings.ReplaceAll(c.Output, "{date}", e.Now().Format(time.DateOnly))
+	path := strings.ReplaceAll(c.File, "{date}", e.Now().Format(time.DateOnly))
 	// The file is replaced, which must not happen to a link such as /dev/stdout.
 	if info, err := os.Lstat(path); err == nil && !info.Mode().IsRegular() {
-		return fmt.Errorf("--output: %s is not a regular file", path)
+		return fmt.Errorf("--output-file: %s is not a regular file", path)
 	}
 	var report bytes.Buffer
 	e.Stdout = &report
@@ -145,7 +145,7 @@ func (c *capacityCmd) Run(e cli.Env) error {
 		return err
 	}
 	if err := disk.WriteFile(path, report.Bytes()); err != nil {
-		return fmt.Errorf("--output: %w", err)
+		return fmt.Errorf("--output-file: %w", err)
 	}
 	return nil
 }

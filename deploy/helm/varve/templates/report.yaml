@@ -40,7 +40,7 @@ spec:
                 - capacity
                 - --url={{ $scheme }}://{{ include "varve.name" . }}-read.{{ .Release.Namespace }}.svc:9433
                 - {{ print "--range=" $report.range | quote }}
-                - {{ print "--output=/var/lib/varve/" $report.file | quote }}
+                - {{ print "--output-file=/var/lib/varve/" $report.file | quote }}
                 {{- with $report.tenant }}
                 - {{ print "--tenant=" . | quote }}
                 {{- end }}
