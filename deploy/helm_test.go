@@ -466,9 +466,17 @@ func TestHelmOptions(t *testing.T) {
 		"--alertmanager.url=https://alerts.example.net",
 	})
 	require.Subset(t, r.workloads["varve-querier"].Spec.Containers[0].Args, []string{
-		"--capacity.prices-file=/etc/varve/config/prices.yaml", "--alertmanager.url=https://alerts.example.net",
+		"--alertmanager.url=https://alerts.example.net",
 		"--alertmanager.http-config-file=/etc/varve/alertmanager/http-config.yaml",
 	})
+	for _, name := range []string{"varve-querier", "varve-ruler"} {
+		require.Subset(t, r.workloads[name].Spec.Containers[0].Args, []string{
+			"--capacity.prices-file=/etc/varve/config/prices.yaml",
+			"--capacity.organization-file=/etc/varve/config/organization.yaml",
+		}, name)
+	}
+	configVolume := slices.IndexFunc(ruler.Volumes, func(v corev1.Volume) bool { return v.Name == "config" })
+	require.Contains(t, string(r.files(t, ruler.Volumes[configVolume])["organization.yaml"]), `cost_center: "0047"`)
 	require.NotContains(t, r.policies["varve"].Spec.PolicyTypes, networkingv1.PolicyTypeEgress,
 		"queriers and rulers must reach Alertmanager")
 	rulesVolume := slices.IndexFunc(ruler.Volumes, func(v corev1.Volume) bool { return v.Name == "rules" })
@@ -700,6 +708,7 @@ func TestHelmRestarts(t *testing.T) {
 		"objstore.config.prefix=other":                        true,
 		"auth.credentials[0].name=other":                      false,
 		"prices[0].price=3":                                   false,
+		"organization.teams[0].budget=3":                      false,
 		"limits.defaults.max_series=1":                        false,
 		`rules.team(a).object\.yaml.groups[0].interval=1m30s`: false,
 	} {
@@ -779,6 +788,8 @@ func TestHelmInvalidValues(t *testing.T) {
 		{"--set=config.web.listen-address=:80", "config.web.listen-address is set by the chart"},
 		{`--set=config.rules\.dir=/rules`, "config.rules.dir is set by the chart"},
 		{"--set=prices[0].price=1", "/prices/0"},
+		{fullValues + " --set=organization.teams[0].cost_center=47", "/organization/teams/0/cost_center"},
+		{fullValues + " --set=config.capacity.organization-file=a", "organization-file is set by the chart"},
 		{fullValues + " --set=config.capacity.price={1}", "config.capacity.price is set by the chart"},
 		{"--set=backup.enabled=true,backup.existingSecret=a", "backup needs objstore.config"},
 		{clusterValues + " --set=backup.enabled=true", "exactly one of backup.destination"},

@@ -68,6 +68,44 @@ func (s *simulation) requireBill(month string, want map[string]float64) {
 	require.Equal(s.t, totals, costs("months", "team", "cost"), month)
 }
 
+func TestOrganizationIsReloaded(t *testing.T) {
+	t.Parallel()
+	const inDepartment = "teams: [{from: 2000-01-01, team: a, department: %s}]"
+	start := time.Date(simulationStart.Year(), simulationStart.Month()-2, 1, 0, 0, 0, 0, time.UTC)
+	month := start.Format("2006-01")
+	path := writeConfig(t, fmt.Sprintf(inDepartment, "first"))
+	s := newSimulation(t, 0, append(slices.Clip(gpuModelFlags), "--capacity.organization-file="+path,
+		"--capacity.prices-file="+writeConfig(t, "- {from: 2000-01-01, price: 60}"))...)
+	const gpu = `DCGM_FI_DEV_GPU_UTIL{UUID="u",gpu="0",Hostname="n",namespace="a",pod="p"}`
+	s.importSeries(pastSeries{gpu, start.Add(time.Hour), start.Add(2 * time.Hour)})
+	s.settle()
+	edit := func(department string) {
+		require.NoError(t, os.WriteFile(path, fmt.Appendf(nil, inDepartment, department), 0o600))
+	}
+	requireDepartment := func(name string) {
+		out, err := s.client("capacity", "--range="+month, "--table=departments")
+		require.NoError(t, err)
+		require.Regexp(t, "(?m)^department,cost,.*\n"+name+",[1-9]", out)
+	}
+	requireDepartment("first")
+
+	edit("second, secret: 1")
+	response := s.post("/-/reload", nil, nil)
+	require.Equal(t, http.StatusInternalServerError, response.Code)
+	require.Contains(t, response.Body.String(), `line 1: unknown key "secret"`)
+	requireDepartment("first")
+	_, err := s.client("billing", "close", month, "--force")
+	require.ErrorContains(t, err, "--capacity.organization-file is invalid")
+	require.NotContains(t, err.Error(), "secret")
+
+	edit("third") // Closing must not wait for the next poll.
+	_, err = s.client("billing", "close", month, "--force")
+	require.NoError(t, err)
+	edit("fourth")
+	require.Equal(t, http.StatusOK, s.post("/-/reload", nil, nil).Code)
+	requireDepartment("third")
+}
+
 // Closing a month stores its bill as a statement, which fixes its prices. Later changes to the month's ledger (the
 // recorded GPU time) are billed as corrections in the next open month. All usage is in month 0, and month 3 is the
 // current one.

@@ -94,7 +94,12 @@ func (f *serveCmd) validateComponents(ctx context.Context, warnings io.Writer) e
 	}
 	check("web.listen-address", f.Web.ListenAddress, validateAddress)
 	check("auth.credentials-file", f.Auth.CredentialsFile, validateFile(auth.ValidateCredentials))
-	check("capacity.prices-file", f.Capacity.PricesFile, validateFile(f.validatePrices))
+	for _, file := range f.capacityFiles() {
+		check(file.flag(), file.path, validateFile(func(content []byte) error {
+			_, err := file.apply(f.capacity, content)
+			return err
+		}))
+	}
 	check("rules.dir", f.Rules.Dir, func(dir string) error { return f.validateRulesDir(dir, warnings) })
 	check("objstore.config-file", f.ObjstoreConfigFile, func(string) error { return f.CheckBucket(ctx) })
 	if f.clustered() {

@@ -190,6 +190,8 @@ type capacityFlags struct {
 		EnergyPrice float64  `type:"price" placeholder:"PRICE" help:"Price of a kWh."`
 		Currency    string   `default:"USD" placeholder:"NAME" help:"Currency of the prices."`
 		Operator    string   `default:"Operator" placeholder:"NAME" help:"Name of the provider and invoice issuer in FOCUS exports."`
+
+		OrganizationFile string `type:"path" placeholder:"FILE" help:"File of the teams' departments, cost centers, budgets and quotas, each with a start date. It is reloaded when it changes."`
 	} `embed:"" prefix:"capacity." group:"Rules"`
 }
 

@@ -168,6 +168,16 @@ func TestVersion(t *testing.T) {
 	}
 }
 
+func TestConfigCheckReadsTheOrganization(t *testing.T) {
+	check := func(content string) error {
+		_, err := execute(t, "config", "check", "--capacity.organization-file="+writeConfig(t, content))
+		return err
+	}
+	require.NoError(t, check("teams: [{from: 2026-01-01, team: a, budget: 1, per: year}]"))
+	require.ErrorContains(t, check("teams: [{from: 2026-01-01, team: a, budget: 1}]"),
+		"--capacity.organization-file: line 1: per")
+}
+
 func TestConfigCheckReadsPrices(t *testing.T) {
 	check := func(path string) error {
 		_, err := execute(t, "config", "check", "--capacity.prices-file="+path)

@@ -137,7 +137,7 @@ func newServer(ctx context.Context, f *serveCmd, log *slog.Logger) (_ *server, e
 	s.registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	s.registry.MustRegister(buildInfoMetric(), roleMetric(f.roles))
 	s.reloader = reload.New(log.With("component", "reloader"), s.registry)
-	if err := errors.Join(s.initLimits(), s.initPrices()); err != nil {
+	if err := errors.Join(s.initLimits(), s.initCapacityFiles()); err != nil {
 		return nil, err
 	}
 	s.queries.Limits = s.limits

@@ -25,6 +25,9 @@ rules:
       spec: {groups: [{name: object, rules: [{record: two, expr: 2}]}]}
 prices:
   - {from: 2026-01-01, price: 2.5}
+organization:
+  teams:
+    - {from: 2026-01-01, team: a, department: research, cost_center: "0047", budget: 2000000, per: year}
 alertmanager:
   urls: [dns+http://alertmanager-operated.monitoring.svc:9093, https://alerts.example.net]
   existingSecret: my-alertmanager

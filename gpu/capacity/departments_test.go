@@ -87,12 +87,15 @@ const (
 teams:
   - {from: 2026-01-01, team: ants, department: research, cost_center: 0047}
   - {from: 2026-03-31, team: ants, department: products}
-  - {from: 2026-01-01, team: bees, department: research, cost_center: hive}
+  - {from: 2026-01-01, team: bees, department: research, cost_center: hive, budget: 9, per: month}
   - {from: 2026-01-01, team: beas, department: research}
   - {from: 2026-01-01, team: cats, tenant: other, department: secret}
 departments:
   - {from: 2026-01-01, department: reserch, budget: 1, per: year}`
-	rewritten = `teams: [{from: 2020-01-01, team: ants, department: sales}, {from: 2020-01-01, team: cats, department: x}]`
+	rewritten = `
+teams:
+  - {from: 2020-01-01, team: ants, department: sales}
+  - {from: 2020-01-01, team: cats, department: x}`
 )
 
 func newCompanyWithMove(t *testing.T) *company {
@@ -203,7 +206,8 @@ func TestRestrictedCredentialLearnsNothingOfOtherTeams(t *testing.T) {
 				return c.post("/?range=2026-03", http.StatusOK) + c.post("/?"+ofMarch+"focus&timezone=UTC", http.StatusOK)
 			}
 			amongOthers := everything()
-			c.organize("teams: [{from: 2026-01-01, team: bees, department: research, cost_center: hive}]")
+			c.organize(`teams:
+  - {from: 2026-01-01, team: bees, department: research, cost_center: hive, budget: 9, per: month}`)
 			require.Equal(t, everything(), amongOthers)
 
 			c.organize(withMove)

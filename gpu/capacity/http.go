@@ -46,7 +46,8 @@ const (
 type Options struct {
 	// Settings returns the current defaults of requests.
 	Settings func() *Settings
-	// Reload brings the settings up to date, or says why they are not.
+	// Reload brings the settings up to date, or says why they are not. Clients see the error, so it must not quote a
+	// file, which may have other tenants' entries.
 	Reload func() error
 	Query  rules.QueryFunc
 	// EvaluationGaps returns the time ranges in which a tenant's ledger has yet to be recomputed.
@@ -145,11 +146,10 @@ func (h *Handler) changeMonth(r *http.Request) (any, error) {
 	if start, err := time.Parse(billing.MonthFormat, month); err != nil || start.After(h.opts.Now()) {
 		return nil, series.Errorf(series.Invalid, "month must be a past one such as 2026-11, got %.80q", month)
 	}
-	// Closing fixes the prices in the statement, so they must be current. Reopening stores no prices, and ignores the
-	// error.
-	if err := h.opts.Reload(); err != nil && r.URL.Path == ClosePath { // The error may quote another tenant's prices.
-		return nil, series.Errorf(series.Invalid, "cannot close %s: --capacity.prices-file is invalid; "+
-			"the server's log says why", month)
+	// Closing fixes the prices and departments in the statement, so they must be current. Reopening stores neither, and
+	// ignores the error.
+	if err := h.opts.Reload(); err != nil && r.URL.Path == ClosePath {
+		return nil, series.Errorf(series.Invalid, "cannot close %s: %w", month, err)
 	}
 
 	req, err := h.newRequest(ctx, url.Values{"range": {month}})

@@ -60,6 +60,10 @@ rules: {}
 # a restart. See docs/guides/capacity.md.
 prices: null
 
+# The teams' departments, cost centers, budgets and quotas, as text or as an object. Prefer text, because Helm would
+# read the budget 20.000 as 20. Edits take effect without a restart. See docs/guides/budgets.md.
+organization: null
+
 # Rulers send alerts, and queriers serve silences, so Alertmanager must accept connections from both.
 # The UI links to it, so set config.alertmanager.external-url to an address that browsers can reach.
 alertmanager:

@@ -32,7 +32,9 @@ type placements map[string]placement
 // IsOrganized reports whether any team can have a department or a cost center.
 func (bk *Book) IsOrganized() bool {
 	isPlaced := func(day billedDay) bool { return day.Placements != nil }
-	hasPlacements := func(s *statement) bool { return slices.ContainsFunc(slices.Concat(s.Days, s.Corrections), isPlaced) }
+	hasPlacements := func(s *statement) bool {
+		return slices.ContainsFunc(slices.Concat(s.Days, s.Corrections), isPlaced)
+	}
 	return bk.Organization != nil || slices.ContainsFunc(bk.statements, hasPlacements)
 }
 

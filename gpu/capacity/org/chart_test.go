@@ -37,7 +37,8 @@ departments:
 	want.Department = "products"
 	require.Equal(t, want, chart.Team("a", move))
 	want = org.Team{
-		Name: "a", Department: "products", Queue: "1e5", Budget: org.Budget{Amount: 50, InGPUHours: true, Period: "quarter"},
+		Name: "a", Department: "products", Queue: "1e5",
+		Budget: org.Budget{Amount: 50, InGPUHours: true, Period: "quarter"},
 	}
 	require.Equal(t, want, chart.Team("a", move.AddDate(0, 1, 0)))
 	require.Zero(t, chart.Team("a", move.AddDate(0, 2, 0)).Budget)

@@ -14,7 +14,7 @@
 {{- $browserURL := include "varve.browserURL" $ -}}
 {{- $looksUpZone := include "varve.looksUpZones" $ -}}
 {{- $target := ternary $role "all" (eq $v.mode "cluster") -}}
-{{- /* Queriers need the rules for backfills, and the Alertmanagers for silences. */ -}}
+{{- /* Queriers need the rules for backfills, and the Alertmanagers for silences. Both roles compute costs. */ -}}
 {{- $hasRules := has $target (list "all" "ruler" "querier") -}}
 
 {{- /*
@@ -134,8 +134,11 @@ spec:
         - {{ print "--alertmanager.url=" . | quote }}
         {{- end }}
         {{- end }}
-        {{- if and $v.prices (has $target (list "all" "querier")) }}
+        {{- if and $v.prices $hasRules }}
         - --capacity.prices-file=/etc/varve/config/prices.yaml
+        {{- end }}
+        {{- if and $v.organization $hasRules }}
+        - --capacity.organization-file=/etc/varve/config/organization.yaml
         {{- end }}
         {{- if $secrets.alertmanager }}
         - --alertmanager.http-config-file=/etc/varve/alertmanager/http-config.yaml

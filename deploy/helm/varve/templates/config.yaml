@@ -8,6 +8,9 @@ data:
   {{- with .Values.prices }}
   prices.yaml: {{ include "varve.file" . }}
   {{- end }}
+  {{- with .Values.organization }}
+  organization.yaml: {{ include "varve.file" . }}
+  {{- end }}
 {{- with .Values.rules }}
 ---
 apiVersion: v1

@@ -135,6 +135,9 @@
 {{- if $v.prices -}}
   {{- $owners = merge $owners (dict "capacity.prices-file" "prices" "capacity.price" "prices") -}}
 {{- end -}}
+{{- if $v.organization -}}
+  {{- $owners = merge $owners (dict "capacity.organization-file" "organization") -}}
+{{- end -}}
 {{- range $flag := include "varve.flags" $v.config | splitList " " -}}
   {{- with get $owners $flag -}}
     {{- $errors = append $errors (printf "config.%s is set by the chart. See %s in values.yaml." $flag .) -}}

@@ -1,0 +1,76 @@
+package main
+
+import (
+	"fmt"
+	"time"
+
+	"github.com/varvedb/varve/gpu/capacity"
+	"github.com/varvedb/varve/gpu/capacity/billing"
+	"github.com/varvedb/varve/gpu/capacity/org"
+)
+
+// capacityFile is a file that holds a part of the settings of reports, with dates in --capacity.timezone.
+type capacityFile struct {
+	name, path string
+	parse      func(into *capacity.Settings, content []byte, location *time.Location) error
+}
+
+func (c capacityFile) flag() string { return "capacity." + c.name + "-file" }
+
+// apply returns a copy of the settings with the file's part replaced.
+func (c capacityFile) apply(settings capacity.Settings, content []byte) (*capacity.Settings, error) {
+	location, err := time.LoadLocation(settings.Timezone)
+	if err != nil {
+		return nil, err
+	}
+	if err := c.parse(&settings, content, location); err != nil {
+		return nil, err
+	}
+	return &settings, nil
+}
+
+func (f *serveCmd) capacityFiles() []capacityFile {
+	parsePrices := func(into *capacity.Settings, content []byte, location *time.Location) (err error) {
+		into.Prices, err = billing.ParsePriceFile(content, location)
+		return err
+	}
+	parseOrganization := func(into *capacity.Settings, content []byte, location *time.Location) (err error) {
+		into.Organization, err = org.Parse(content, location)
+		return err
+	}
+	return []capacityFile{
+		{name: "prices", path: f.Capacity.PricesFile, parse: parsePrices},
+		{name: "organization", path: f.Capacity.OrganizationFile, parse: parseOrganization},
+	}
+}
+
+// initCapacityFiles keeps the settings of reports up to date with their files.
+func (s *server) initCapacityFiles() error {
+	s.reportSettings.Store(&s.flags.capacity)
+	for _, file := range s.flags.capacityFiles() {
+		// The reloader applies one file at a time, so neither can undo a change of the other.
+		err := s.reloader.Watch(file.name, file.path, func(content []byte) error {
+			settings, err := file.apply(*s.reportSettings.Load(), content)
+			if err == nil {
+				s.reportSettings.Store(settings)
+			}
+			return err
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// reloadPrices applies the price file and the organization file now, so that a month is not closed with their content
+// before an edit. Only the log has the cause of an error, which may quote another tenant's entries.
+func (s *server) reloadPrices() error {
+	for _, file := range s.flags.capacityFiles() {
+		if err := s.reloader.ReloadFile(file.name); err != nil {
+			s.log.Error("failed to reload file", "component", "reloader", "file", file.name, "err", err)
+			return fmt.Errorf("--%s is invalid; the server's log says why", file.flag())
+		}
+	}
+	return nil
+}
