@@ -27,9 +27,8 @@ var layerings = []string{
 		"querier/internal",
 	"gpu/capacity > gpu > gpu/run > gpu/ledger gpu/verdict > gpu/failure > gpu/activity > gpu/progress > gpu/signal > " +
 		"gpu/allocation > gpu/inventory > gpu/output > gpu/source",
-	"gpu/capacity > gpu/capacity/runs gpu/capacity/spending > gpu/capacity/billing > " +
-		"gpu/capacity/org > gpu/capacity/tally",
-	"gpu/capacity > gpu/capacity/purchase > gpu/capacity/billing gpu/capacity/trend",
+	"gpu/capacity > gpu/capacity/runs gpu/capacity/spending gpu/capacity/purchase > " +
+		"gpu/capacity/billing gpu/capacity/trend > gpu/capacity/org > gpu/capacity/tally",
 	"admin/exporter > admin/backup admin/importer admin/inventory",
 	"gpu/gputest > gpu",
 	"ingester/rpc > ingester > ingester/shipper ingester/memory > " +

@@ -42,7 +42,7 @@ func (b builder) billByMonth(teams *Table) {
 	if b.LastMonth == "" || cost < 0 {
 		return
 	}
-	bills := b.charges.TeamBills()
+	bills := b.charges.BilledMonthlyBy("team")
 	for _, row := range teams.Rows {
 		row[cost] = tally.Cell(bills[row[0].(string)])
 	}

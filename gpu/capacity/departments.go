@@ -37,6 +37,9 @@ func (b builder) organizationTables() []*Table {
 func (b builder) byPlacement(id string, by ...string) *Table {
 	used := allocated(b.data.teams, by)
 	owed := billing.BilledBy(b.charges.Owed.Where("state", tally.ChargedStates...), by...)
+	if isQuarter := b.LastMonth != ""; isQuarter { // See billByMonth.
+		owed = b.charges.BilledMonthlyBy(by...)
+	}
 	cost := measure{
 		Column: Column{ID: "cost", Title: "Cost", Unit: unitCurrency},
 		value:  func(key string) float64 { return owed[key] },

@@ -194,6 +194,14 @@ func TestDepartmentsAddUpToTheCent(t *testing.T) {
 		c.rows(ofMarch+"focus", "x_Department BilledCost"))
 }
 
+func TestDepartmentsOfAQuarterAddUpMonthlyBills(t *testing.T) {
+	c := newCompany(t, 0.334, withMove)
+	c.use(50, 51, "bees", "busy")
+	c.use(800, 801, "bees", "busy") // In May.
+	require.Equal(t, []string{"bees|0.66"}, c.rows("range=2026-Q2&table=teams", "team cost"))
+	require.Equal(t, []string{"research|0.66"}, c.rows("range=2026-Q2&table=departments", "department cost"))
+}
+
 func TestRestrictedCredentialLearnsNothingOfOtherTeams(t *testing.T) {
 	for label, value := range map[string]string{"team": "bees", "namespace": "bees", "user": "bees-user"} {
 		t.Run(label, func(t *testing.T) {

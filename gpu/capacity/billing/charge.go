@@ -56,20 +56,19 @@ type Charges struct {
 	unlisted map[string]bool // The teams that the organization file lacks on any of their days.
 }
 
-// TeamBills returns the sum of each team's monthly bills, each of which is rounded to cents.
-func (d *Charges) TeamBills() map[string]float64 {
-	type teamMonth struct{ team, month string }
-	costs := map[teamMonth]float64{}
+// BilledMonthlyBy is like BilledBy for all charges, but rounds the bills of each month.
+func (d *Charges) BilledMonthlyBy(by ...string) map[string]float64 {
+	months := map[string]tally.Amounts{}
 	for _, c := range d.All {
-		for team, seconds := range c.Seconds.Where("state", tally.ChargedStates...).Groups("team") {
-			costs[teamMonth{team, c.Month}] += seconds.Cost()
+		months[c.Month] = append(months[c.Month], c.Seconds.Where("state", tally.ChargedStates...)...)
+	}
+	sums := map[string]float64{}
+	for _, seconds := range months {
+		for key, bill := range BilledBy(seconds, by...) {
+			sums[key] = math.Round(100*(sums[key]+bill)) / 100
 		}
 	}
-	bills := map[string]float64{}
-	for of, cost := range costs {
-		bills[of.team] = math.Round(100*bills[of.team]+math.Round(100*cost)) / 100
-	}
-	return bills
+	return sums
 }
 
 // ReadCharges returns the charges of the range. With daily set, none is longer than a day. Whole days of closed months
@@ -132,7 +131,8 @@ func (bk *Book) ReadOwed(ctx context.Context, query rules.QueryFunc, daily bool)
 	}
 
 	for _, s := range unbilled {
-		c := &Charge{Span: s, Seconds: seconds[s.Start.Unix()], bill: bk.billOf(s.Start), placements: bk.placementsDuring(s)}
+		c := &Charge{Span: s, Seconds: seconds[s.Start.Unix()], bill: bk.billOf(s.Start)}
+		c.placements = bk.placementsDuring(s)
 		bk.SetPrices(c.Seconds, s.Start)
 		d.All = append(d.All, c)
 	}
