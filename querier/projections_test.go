@@ -172,9 +172,15 @@ func TestProjectionsOfRestrictedCredential(t *testing.T) {
 	}
 	require.Equal(t, before+1, scanCount(t, s.Registry, "projection"), "statistics would tell which label values x has")
 
+	// Any label but team hides the sums of teams, by another matcher, which must not rule out projections either.
+	byNamespace := s.view(`{team="1",namespace!="n"}`, testTenant)
+	require.JSONEq(t, want, byNamespace.panel("/api/v1/query_range", "sum by (team) (x)").Body)
+	require.Equal(t, before+2, scanCount(t, s.Registry, "projection"))
+
 	// The plan must not tell whether a metric exists for others.
 	for _, query := range []string{"sum(x)", "sum(other)"} {
 		require.Contains(t, restricted.explainPanel(query), "not vectorized: a restricted credential is shown the plan")
+		require.NotContains(t, restricted.explainPanel(query), "varve_sum_of")
 	}
 }
 

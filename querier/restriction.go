@@ -28,7 +28,7 @@ func restrict(ctx context.Context, selectors [][]*labels.Matcher) (narrowed [][]
 	}
 	// The restriction covers both names of a renamed label, even if the request disables aliases, because a series could
 	// otherwise evade a negative matcher.
-	for _, permitted := range alias.Selectors(r.Matchers) {
+	for _, permitted := range alias.Selectors(r.Permitted()) {
 		for _, matchers := range selectors {
 			narrowed = append(narrowed, slices.Concat(matchers, permitted))
 		}

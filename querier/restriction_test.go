@@ -6,7 +6,9 @@ import (
 	"math/rand/v2"
 	"net/http"
 	"net/url"
+	"regexp"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -52,6 +54,71 @@ func TestRestrictionMatchesReference(t *testing.T) {
 		}
 	}
 	// Some pieces of split queries must have run on another querier, or passing on the restriction went untested.
+	require.Positive(t, splitMember{server: stored[2].queriers["split"]}.pieces("remote"))
+}
+
+// The sums of teams and departments lack most labels, so many matchers would select them by accident.
+func TestRestrictionHidesSumsOfOtherTeams(t *testing.T) {
+	t.Parallel()
+	b := &oracleBuilder{rng: rand.New(rand.NewPCG(testSeed(t), 3))}
+	for id, pairs := range map[string]string{
+		"a":      "varve:team_spend varve_sum_of team team a department d cost_center 1",
+		"b":      "varve:team_spend varve_sum_of team team b",
+		"d":      "varve:department_spend varve_sum_of department department d",
+		"alertA": "ALERTS varve_sum_of team team a department d",
+		"alertD": "ALERTS varve_sum_of department department d",
+		"gpu":    "busy team a namespace n cluster c",
+	} {
+		words := strings.Fields(pairs + " id " + id)
+		b.add(b.scrapes(base, oracleEnd, 30*minute), func() point { return point{v: 1} }, words[0], words[1:]...)
+	}
+	stored := newLayouts(t, map[string][]oracleSeries{testTenant: b.series}, true)
+	idsIn := func(response string) string {
+		var ids []string
+		for _, match := range regexp.MustCompile(`"(a|b|d|alertA|alertD|gpu)"`).FindAllStringSubmatch(response, -1) {
+			ids = append(ids, match[1])
+		}
+		return strings.Join(slices.Compact(slices.Sorted(slices.Values(ids))), " ")
+	}
+	query := oracleQuery{`count by (id) (last_over_time({id!=""}[1h]))`, midnight, oracleEnd, time.Hour}
+
+	for selector, want := range map[string]string{
+		`{team="a"}`:                        "a alertA gpu",
+		`{team!="a"}`:                       "b",
+		`{team=~"a|"}`:                      "a alertA gpu",
+		`{team=""}`:                         "",
+		`{team=~".*"}`:                      "a alertA b gpu",
+		`{namespace="n"}`:                   "gpu",
+		`{namespace!="secret"}`:             "gpu",
+		`{namespace=~"n|"}`:                 "gpu",
+		`{team="a",cluster!~"x.+"}`:         "gpu",
+		`{team="a",cluster=""}`:             "",
+		`{department="d"}`:                  "",
+		`{department!="secret"}`:            "gpu",
+		`{cost_center=~"1|"}`:               "gpu",
+		`{__name__=~"varve:.*"}`:            "a b",
+		`{__name__="ALERTS"}`:               "alertA",
+		`{team="a",__name__!="ALERTS"}`:     "a gpu",
+		`{varve_sum_of="department"}`:       "",
+		`{varve_sum_of!=""}`:                "a alertA b",
+		`{varve_sum_of=~"team|",user!="x"}`: "gpu",
+	} {
+		t.Run(selector, func(t *testing.T) {
+			for _, layout := range stored[:3] { // The last layout has only aggregates.
+				for _, mode := range []string{"default", "remote", "cache", "split"} {
+					all := layout.queriers[mode]
+					require.Equal(t, "a alertA alertD b d gpu", idsIn(string(all.execute(query).Data))) // This fills the cache.
+					view := all.view(selector, testTenant)
+					response := view.execute(query)
+					require.Equal(t, "success", response.Status)
+					require.Equal(t, want, idsIn(string(response.Data)), "%s, %s", layout.name, mode)
+					require.Equal(t, want, idsIn(view.Get("/api/v1/label/id/values", nil).Body), "%s, %s", layout.name, mode)
+					series := view.Get("/api/v1/series", url.Values{"match[]": {`{id!=""}`}}).Body
+					require.Equal(t, len(strings.Fields(want)), strings.Count(series, `"id"`), "%s, %s", layout.name, mode)
+				}
+			}
+		})
+	}
 	require.Positive(t, splitMember{server: stored[2].queriers["split"]}.pieces("remote"))
 }
 

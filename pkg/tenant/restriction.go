@@ -5,21 +5,53 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 )
 
 // Restriction describes the series that a request may read. The zero value permits all. It must not be modified.
 //
-// Handlers and queries do not apply it. The querier adds its matchers to each request to a source of series, so
+// Handlers and queries do not apply it. The querier adds Permitted to each request to a source of series, so
 // whatever reads with the request's context sees a store that holds only the permitted series.
 type Restriction struct {
 	// Selector is the restriction in PromQL syntax, or "" if there is none.
 	Selector string
+	// Matchers are the credential's own. To select series, use Permitted.
 	Matchers []*labels.Matcher
 }
 
 // Applies reports whether r may hide any series.
 func (r Restriction) Applies() bool { return r.Selector != "" }
+
+// SumLabel marks the series that add up all the GPU time of a team or a department, and the alerts on those series. Its
+// value is SumOfTeam or SumOfDepartment.
+const (
+	SumLabel        = "varve_sum_of"
+	SumOfTeam       = "team"
+	SumOfDepartment = "department"
+)
+
+var (
+	isNoSum           = labels.MustNewMatcher(labels.MatchEqual, SumLabel, "")
+	isNoDepartmentSum = labels.MustNewMatcher(labels.MatchNotEqual, SumLabel, SumOfDepartment)
+)
+
+// Permitted returns the matchers of the series that may be read under a restriction that applies.
+//
+// A sum lacks most labels of its parts, so {namespace!="secret"} would match the spend of the team that works in that
+// namespace. A team's sums are therefore hidden unless each matcher says the same of the sum as of all its parts. A
+// department's sums include several teams, and are always hidden.
+func (r Restriction) Permitted() []*labels.Matcher {
+	// The labels department and cost_center do not qualify: a sum has them from the organization file, whereas its parts
+	// can have other values from their workloads.
+	tellsPartsApart := func(m *labels.Matcher) bool {
+		return m.Name != "team" && m.Name != model.MetricNameLabel && m.Name != SumLabel
+	}
+	if slices.ContainsFunc(r.Matchers, tellsPartsApart) {
+		return append(slices.Clip(r.Matchers), isNoSum)
+	}
+	return append(slices.Clip(r.Matchers), isNoDepartmentSum)
+}
 
 type restrictionKey struct{}
 
