@@ -161,3 +161,20 @@ run_team_waits: Starts of a team's runs whose wait is known.
 run_pause_seconds: Time since the last training step of the run.
 run_stop_timestamp_seconds: Time of the last training step of a run that has stopped.
 run_steps_per_second: Speed of the run since its previous training step.
+team_spend: What a team owes for its budget's period so far, or else for the month. Recorded hourly.
+team_budget: Budget of a team for the period. Recorded hourly.
+team_projected_spend: What a team is expected to owe at the end of the period. Recorded hourly.
+team_projection_error: Mean error of the projection of a team's spend on its own past. Recorded hourly.
+team_overrun_projection: Last known projection of a team's spend while an overrun is expected, and otherwise 0. Recorded hourly.
+team_period_end_timestamp_seconds: Time at which the period of a team's budget ends. Recorded hourly.
+team_day_spend: Spend of a team in the last 24 hours. Recorded hourly.
+team_usual_day_spend: Spend of a team on the costliest day of a usual week. Recorded hourly.
+department_spend: What a department owes for its budget's period so far, or else for the month. Recorded hourly.
+department_budget: Budget of a department for the period. Recorded hourly.
+department_projected_spend: What a department is expected to owe at the end of the period. Recorded hourly.
+department_projection_error: Mean error of the projection of a department's spend on its own past. Recorded hourly.
+department_overrun_projection: Last known projection of a department's spend while an overrun is expected, and otherwise 0. Recorded hourly.
+department_period_end_timestamp_seconds: Time at which the period of a department's budget ends. Recorded hourly.
+department_day_spend: Spend of a department in the last 24 hours. Recorded hourly.
+department_usual_day_spend: Spend of a department on the costliest day of a usual week. Recorded hourly.
+team_bill: Total of a team for a month, recorded once when the month can be closed, and once for each closing.
