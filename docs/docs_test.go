@@ -88,7 +88,8 @@ func TestMarkdownParsing(t *testing.T) {
 func checkMentions(t *testing.T, re *regexp.Regexp, reference string) {
 	known := re.FindAllString(strings.ReplaceAll(readFile(t, reference), `\_`, "_"), -1)
 	require.NotEmpty(t, known)
-	known = append(known, "varve_tenant", "varve_ignore_stalls") // A label of alerts, and a metric that users write.
+	// Two labels, and a metric that users write.
+	known = append(known, "varve_tenant", "varve_sum_of", "varve_ignore_stalls")
 	for _, page := range findFiles(t, ".md") {
 		if page != "README.md" && !strings.HasPrefix(page, "docs/") {
 			continue

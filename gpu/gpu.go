@@ -193,6 +193,9 @@ func Parse(file string, content []byte, defaults rules.Defaults) ([]*rules.Group
 			switch {
 			case !Extends(g) && series.IsModelMetric(r.Name):
 				return nil, series.Errorf(series.Invalid, "%s: group %q, rule %q: %w", g.File, g.Name, r.Name, ErrReserved)
+			case slices.Contains(SpendMetrics, r.Name):
+				return nil, series.Errorf(series.Invalid, "%s: group %q, rule %q: the ruler itself records that metric each "+
+					"hour; choose another name", g.File, g.Name, r.Name)
 			case Extends(g) && !series.IsModelMetric(r.Name):
 				return nil, series.Errorf(series.Invalid, "%s: group %q extends the GPU model, so the name of its rule %q "+
 					"must start with %s", g.File, g.Name, r.Name, source.ReservedPrefix)

@@ -34,7 +34,7 @@ func TestAlertsAreDocumented(t *testing.T) {
 		entry, _, _ := strings.Cut(rest, "\n\n#")
 		assert.Contains(t, entry, "\n\n", "%s needs a runbook entry with a meaning and an action, for the UI", r.Name)
 		for _, input := range r.Inputs {
-			assert.Contains(t, input.String(), `__name__="varve:`, r.Name)
+			assert.Regexp(t, `__name__=~?"varve:`, input.String(), r.Name)
 		}
 	}
 	assert.Len(t, names, strings.Count(string(runbook), "\n### "))
@@ -57,7 +57,8 @@ func TestAlertsAreDocumented(t *testing.T) {
 	}
 	maps.DeleteFunc(names, func(_ string, needsNothing bool) bool { return !needsNothing })
 	assert.Equal(t, []string{
+		"BudgetExceeded", "BudgetWillBeExceeded", "DailySpendHigh",
 		"GPUClusterSilent", "GPUInputsLost", "GPUMissing", "GPUNodeIncomplete", "GPUNodeSilent", "GPUResultsRefused",
-		"GPUSourceFailing", "HAPairNotDeduplicated",
+		"GPUSourceFailing", "HAPairNotDeduplicated", "MonthCanBeClosed", "MonthClosed",
 	}, slices.Sorted(maps.Keys(names)))
 }

@@ -17,6 +17,9 @@ func TestPage(t *testing.T) {
 		{"workload", "team t workload w failed_node n", "/workload?end=4500&range=2h5m&team=t&workload=w"},
 		{"rack", "rack r", "/?end=4500&rack=r&range=2h5m"},
 		{"failure", "node n failure f", "/failure?id=f"},
+		{"month", "varve_sum_of team team a&b period 2026-11", "/team?range=2026-11&team=a%26b"},
+		{"year", "varve_sum_of department department d period 2026", "/capacity?end=2027-01-01&start=2026-01-01"},
+		{"day", "varve_sum_of team team t", "/team?end=900&range=14d&team=t"},
 		{"no part of the fleet", "source dcgm", "?"},
 	} {
 		t.Run(c.name, func(t *testing.T) {

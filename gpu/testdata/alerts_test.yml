@@ -1,5 +1,5 @@
 # Run by TestAlertsWithPromtool in deploy, which requires that every alert fires here.
-rule_files: [../rules/alerts.yml, ../rules/signals.yml]
+rule_files: [../rules/alerts.yml, ../rules/signals.yml, ../rules/budgets.yml]
 evaluation_interval: 1m
 tests:
   - name: a new job on a lost GPU changes the annotations, but makes no new alert
@@ -301,3 +301,82 @@ tests:
           - {labels: '{alertname="GPULedgerMismatch"}', value: 1}
           - {labels: '{alertname="GPUBusyWithoutOwner"}', value: 1}
           - {labels: '{alertname="WorkloadServingStopped"}', value: 1}
+
+  - name: alerts on budgets bridge missing hours, follow a new budget, and end with the period
+    interval: 1h
+    input_series:
+      - series: varve:team_spend{varve_sum_of="team", team="a", unit="EUR", period="P"}
+        values: 100.004 101 _x3 120x3
+      - series: varve:team_budget{varve_sum_of="team", team="a", unit="EUR", period="P"}
+        values: 100 100 _x3 100 200x2
+      - series: varve:team_period_end_timestamp_seconds{varve_sum_of="team", team="a", unit="EUR", period="P"}
+        values: 25200 25200 _x3 25200x3
+      - series: >-
+          varve:department_overrun_projection{varve_sum_of="department", department="d", unit="GPU-hours", period="P"}
+        values: 0 1100 _x3 990x3
+      - series: varve:department_budget{varve_sum_of="department", department="d", unit="GPU-hours", period="P"}
+        values: 1000 1000 _x3 1000x3
+      - series: >-
+          varve:department_period_end_timestamp_seconds{varve_sum_of="department", department="d", unit="GPU-hours",
+          period="P"}
+        values: 25200 25200 _x3 25200x3
+    alert_rule_test:
+      - eval_time: 1h
+        alertname: BudgetExceeded
+        exp_alerts:
+          - exp_labels: {severity: warning, varve_sum_of: team, team: a, unit: EUR, period: P, budget: "100"}
+            exp_annotations:
+              summary: The team a has spent 101.00 EUR in P, with a budget of 100 EUR.
+              action: Decide which work continues, or have the budget raised. Varve stops no job.
+      - eval_time: 1h
+        alertname: BudgetWillBeExceeded
+        exp_alerts:
+          - exp_labels:
+              {severity: warning, varve_sum_of: department, department: d, unit: GPU-hours, period: P, budget: "1000"}
+            exp_annotations:
+              summary: The department d is on course to spend 1100.00 GPU-hours in P, with a budget of 1000 GPU-hours.
+              action: Release idle GPUs, postpone work, or have the budget raised.
+    promql_expr_test:
+      - expr: sum by (alertname) (count_over_time(ALERTS[1d])) / 60 # The hours for which they have fired.
+        eval_time: 8h
+        exp_samples:
+          - {labels: '{alertname="BudgetExceeded"}', value: 5}
+          - {labels: '{alertname="BudgetWillBeExceeded"}', value: 6}
+
+  - name: a costly day is one alert although it hovers, and a team without a usual day has none
+    interval: 1h
+    input_series:
+      - {series: 'varve:team_day_spend{varve_sum_of="team", team="a", unit="EUR"}', values: 200 201 199 201}
+      - {series: 'varve:team_usual_day_spend{varve_sum_of="team", team="a", unit="EUR"}', values: 100x3}
+      - {series: 'varve:team_day_spend{varve_sum_of="team", team="new", unit="EUR"}', values: 900x3}
+    alert_rule_test:
+      - {eval_time: 59m, alertname: DailySpendHigh}
+      - eval_time: 2h30m
+        alertname: DailySpendHigh
+        exp_alerts:
+          - exp_labels: {severity: warning, varve_sum_of: team, team: a, unit: EUR}
+            exp_annotations:
+              summary: The team a has spent 201.00 EUR in 24 hours, which is more than twice its usual day.
+              action: Check that the workloads that cost most are meant to run.
+
+  - name: each sample of a bill fires for five hours
+    interval: 1h
+    input_series:
+      - {series: 'varve:team_bill{team="a", unit="EUR", period="2026-11"}', values: "12.5"}
+      - {series: 'varve:team_bill{team="a", unit="EUR", period="2026-11", statement="3"}', values: _ 13}
+    alert_rule_test:
+      - eval_time: 4h
+        alertname: MonthCanBeClosed
+        exp_alerts:
+          - exp_labels: {severity: info, team: a, unit: EUR, period: 2026-11}
+            exp_annotations:
+              summary: The team a will be billed 12.50 EUR for 2026-11, which can now be closed.
+              action: Check the bill, and tell the fleet's operator of any mistake before the month is closed.
+      - {eval_time: 5h30m, alertname: MonthCanBeClosed}
+      - eval_time: 5h30m
+        alertname: MonthClosed
+        exp_alerts:
+          - exp_labels: {severity: info, team: a, unit: EUR, period: 2026-11, statement: "3"}
+            exp_annotations:
+              summary: The team a owes 13.00 EUR for 2026-11, according to statement 3.
+              action: Book the amount. It replaces that of any earlier statement for the same month.

@@ -2,8 +2,8 @@
 //
 // Package gpu has all of the model's logic and state, and the files in gpu/rules its built-in alerts. This package
 // assembles the model from a tenant's [Files]. It is the model's live.Driver (live.go) and its recompute.Subject
-// (correct.go), applies verdicts (verdict.go), and tells the doctor and the reports what the rulers know (doctor.go,
-// notes.go).
+// (correct.go), applies verdicts (verdict.go), records each hour's spend (spend.go), and tells the doctor and the
+// reports what the rulers know (doctor.go, notes.go).
 package gpumodel
 
 import (
@@ -12,6 +12,7 @@ import (
 	"sync"
 
 	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/capacity"
 	"github.com/varvedb/varve/gpu/verdict"
 	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/lru"
@@ -43,6 +44,9 @@ type Options struct {
 	ResourceLabels func(tenant string) []string
 	// Ingestion returns the status of each distributor. The result may be valid in spite of an error.
 	Ingestion func(ctx context.Context, tenant string) ([]*clusterpb.IngestionStatusResponse, error)
+	// Settings and Reload are those of capacity.Options. Without Settings, no spend is recorded.
+	Settings func() *capacity.Settings
+	Reload   func() error
 }
 
 // Model is the GPU model of all tenants. It is safe for concurrent use.
@@ -62,6 +66,8 @@ type Model struct {
 	diagnoses *fair.Gate
 	// senderChecks limits the calls of SenderProblems. The Status page makes one while it runs the doctor.
 	senderChecks *fair.Gate
+	// spendReads limits the hourly reads of spend, which all tenants start at the same time.
+	spendReads *fair.Gate
 }
 
 // New returns a Model.
@@ -73,6 +79,7 @@ func New(
 		verdicts: verdict.NewStore(h.Bucket), needs: lru.New[string, rules.Needs](needsCacheBytes),
 		builtIn:   sync.OnceValues(func() (*gpu.Model, error) { return gpu.New(cfg.Config) }),
 		diagnoses: fair.NewGate(2, host.OnePerTenant), senderChecks: fair.NewGate(2, host.OnePerTenant),
+		spendReads: fair.NewGate(2, nil),
 	}
 	if cfg.Enabled {
 		m.recorded, err = m.builtIn()

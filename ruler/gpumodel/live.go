@@ -67,6 +67,7 @@ func (m *Model) newDriver(tenant string, spec *gpu.Spec, env *rules.Env, log *sl
 		workloadAlerts: m.recorded.NewWorkloadAlerts(),
 		partners:       m.recorded.NewHAPartners(env.ReplicaLabels),
 		unmerged:       pairWatch{replicaLabels: env.ReplicaLabels, log: log},
+		spend:          m.newSpendRecorder(tenant),
 	}
 	env.Query = d.query
 	// Later rules of the same step may read these results, so the pruner must learn of their metrics.
@@ -95,6 +96,7 @@ type modelDriver struct {
 	workloadAlerts *gpu.WorkloadAlerts
 	partners       *gpu.HAPartners
 	unmerged       pairWatch
+	spend          *spendRecorder
 	unstored       gpu.Unstored // Of the current step.
 
 	// The outcome of the last step.
@@ -111,6 +113,10 @@ func (*modelDriver) Page(a *rules.Alert) (string, url.Values, bool) { return gpu
 
 // query runs the queries of the rules and of their templates.
 func (m *modelDriver) query(ctx context.Context, q rules.Query) (promql.Matrix, error) {
+	// These alerts look back further than the pruner does.
+	if m.recorded.IsBudgetAlert(q.Expr) && !m.spend.isWanted() {
+		return nil, nil
+	}
 	if !m.unstored.NamedIn(q.Expr) {
 		return m.pruner.query(ctx, q)
 	}
@@ -192,12 +198,14 @@ func (m *modelDriver) Eval(ctx context.Context, current live.Step) (errs []error
 	return errs
 }
 
-// AfterStep looks for unmerged pairs, which the next step's alert reports. That groups a series of every GPU.
+// AfterStep starts to record the hour's spend if that is due, and looks for unmerged pairs, which groups a series of
+// every GPU. The alerts of later steps report on both.
 func (m *modelDriver) AfterStep(ctx context.Context, step live.Step) {
 	if m.inactive {
 		m.unmerged.pairs, m.unmerged.err = nil, nil
 		return
 	}
+	m.spend.startIfDue(ctx, step, m.err)
 	check := func(ctx context.Context) error {
 		m.unmerged.check(ctx, specOf(step), m.pruner.query, time.UnixMilli(step.Start))
 		return nil
@@ -261,6 +269,9 @@ var ErrIncomplete = errors.New("the GPU model is incomplete")
 
 func (m *modelDriver) Describe(s *live.Status) {
 	s.Inactive = m.inactive
+	if err := m.spend.lastError(); err != nil && !m.inactive {
+		s.Warning = fmt.Errorf("the series of spend and their alerts may be out of date: %w", err)
+	}
 	if m.unmerged.err != nil {
 		s.Warning = fmt.Errorf("HAPairNotDeduplicated may be out of date: %w", m.unmerged.err)
 	}

@@ -87,7 +87,7 @@ func New(cfg Config, opts Options) *Host {
 	}
 	h.ruleFailures = h.NewCounter("varve_ruler_rule_failures_total", "Evaluations of rules that failed.", "tenant")
 	h.operationFailures = h.NewCounter("varve_ruler_operation_failures_total",
-		"Failures of the operations sync, checkpoint, quarantine and recompute. All are retried.", "operation")
+		"Failures of the operations sync, checkpoint, quarantine, recompute and spending. All are retried.", "operation")
 	return h
 }
 

@@ -68,6 +68,8 @@ type Step struct {
 	rules.Steps
 	Definition *Definition
 	Evaluator  *rules.Evaluator
+	// Go starts work that later steps must not wait for. The runner waits for it before it ends.
+	Go func(work func())
 }
 
 // ruleDriver is the Driver of a tenant's own group. The steps that its rules miss are queued as gaps (see package

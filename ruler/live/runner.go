@@ -31,6 +31,7 @@ type Runner struct {
 	ctx        context.Context
 	stop       context.CancelFunc
 	done       atomic.Bool
+	background sync.WaitGroup
 	// evaluatingSince is the start of the current step, and nil between steps.
 	evaluatingSince atomic.Pointer[time.Time]
 
@@ -80,11 +81,11 @@ func (r *Runner) Run() {
 	defer r.done.Store(true)
 	defer r.evaluator.Close()
 	defer r.crashes.Report(nil)
-	var wg sync.WaitGroup
-	defer wg.Wait()
+	defer r.background.Wait()
 	defer r.stop()
 	r.restore(ctx)
-	wg.Go(func() { r.outbox.Renew(ctx) }) // The other rulers count on this one even while it cannot query yet.
+	// The other rulers count on this one even while it cannot query yet.
+	r.background.Go(func() { r.outbox.Renew(ctx) })
 	select {
 	case <-r.launcher.ready:
 	case <-ctx.Done():
@@ -154,7 +155,9 @@ func (r *Runner) evaluateDue(ctx context.Context, d *Definition, last, due int64
 
 	// The previous owner's clock may be ahead. An earlier step would undo the changes of its alerts.
 	t := max(due, r.progress.Evaluated/interval*interval)
-	step := Step{Steps: rules.Steps{Start: t, End: t, Interval: interval}, Definition: d, Evaluator: r.evaluator}
+	step := Step{
+		Steps: rules.Steps{Start: t, End: t, Interval: interval}, Definition: d, Evaluator: r.evaluator, Go: r.background.Go,
+	}
 	r.evaluate(d.ctx, step)
 	r.driver.AfterStep(d.ctx, step)
 	return t

@@ -11,6 +11,15 @@ route:
       matchers: [severity="critical"]
       repeat_interval: 4h
 
+    # Budgets and bills go to their team. Those of departments, and of teams without a route, go to finance.
+    - receiver: finance
+      matchers: [varve_sum_of!=""]
+      group_by: ["..."] # One notification for each alert.
+      repeat_interval: 5d # A longer time also needs a longer --data.retention.
+      routes:
+        - {receiver: budget-research, matchers: [team="research"]}
+        - {receiver: budget-inference, matchers: [team=~"inference|serving"]}
+
     # Alerts about a workload go to its team. A straggler can be a hardware fault, so it also continues to the tickets.
     - receiver: other-teams
       matchers: [team!=""]
@@ -32,6 +41,9 @@ inhibit_rules:
   - source_matchers: [severity="critical", device!=""] # The same for a network port.
     target_matchers: [severity!="critical"]
     equal: [cluster, node, device, port]
+  - source_matchers: [alertname="BudgetExceeded"]
+    target_matchers: [alertname="BudgetWillBeExceeded"]
+    equal: [varve_tenant, team, department, period]
 
 receivers:
   - name: pager
@@ -48,4 +60,11 @@ receivers:
         title: '{{ template "varve.title" . }}'
         title_link: '{{ template "varve.link" . }}'
         text: '{{ template "varve.slack" . }}'
+  # These alerts mostly end because time has passed, which is no news.
+  - name: finance
+    webhook_configs: [{url: "https://hooks.example.net/finance", send_resolved: false}]
+  - name: budget-research
+    webhook_configs: [{url: "https://hooks.example.net/research", send_resolved: false}]
+  - name: budget-inference
+    webhook_configs: [{url: "https://hooks.example.net/inference", send_resolved: false}]
   - name: discard
