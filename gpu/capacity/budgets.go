@@ -98,7 +98,7 @@ func (h *Handler) reportOfBudgets(ctx context.Context, req Request) (*Report, er
 			return nil, err
 		}
 	}
-	covered := tally.Span{Start: overview.LastMonth.End, End: book.End}
+	covered := tally.Span{Start: tally.MonthOf(overview.AsOf.Add(-time.Nanosecond)).Start, End: book.End}
 	for _, a := range slices.Concat(overview.Teams, overview.Departments) {
 		covered = covered.Union(tally.Span{Start: a.Period.Start, End: book.End})
 	}

@@ -4,7 +4,6 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
-	"math"
 	"net/http"
 	"net/http/httptest"
 	"strings"
@@ -387,31 +386,6 @@ func TestUsualDay(t *testing.T) {
 		got = append(got, fmt.Sprint(a.Team, " ", a.LastDay, " ", a.UsualDay))
 	}
 	assert.Equal(t, []string{"a 960 960", "new 240 NaN", "spike 2160 240"}, got)
-}
-
-func TestStandingOfLastMonth(t *testing.T) {
-	s := newBudgetQuarter(t, "Europe/Berlin")
-	s.now = s.at("03-01")
-	assert.Equal(t, "2026-01", s.overview().LastMonth.Name)
-
-	s.now = s.at("03-01 01:00")
-	o := s.overview()
-	assert.Equal(t, "2026-02", o.LastMonth.Name)
-	assert.True(t, o.LastMonth.CanClose)
-	assert.Zero(t, o.LastMonth.ClosedAt)
-	assert.InDelta(t, 240*(14*2+14*3)+20, o.Teams[0].LastMonth, 1e-6)
-	assert.InDelta(t, 96*(10*2+10*3), o.Teams[1].LastMonth, 1e-6, "it is money, although the budget is not")
-	assert.False(t, math.IsNaN(o.Teams[0].Projected))
-
-	s.gaps = []block.TimeRange{{From: s.at("02-10").UnixMilli(), To: s.at("02-11").UnixMilli()}}
-	assert.False(t, s.overview().LastMonth.CanClose)
-	s.gaps = nil
-
-	s.request(ClosePath+"?month=2026-02", http.StatusOK)
-	closed := s.overview()
-	assert.False(t, closed.LastMonth.CanClose)
-	assert.True(t, s.now.Equal(closed.LastMonth.ClosedAt))
-	assert.InDelta(t, o.Teams[0].LastMonth, closed.Teams[0].LastMonth, 1e-6)
 }
 
 func TestGrowth(t *testing.T) {

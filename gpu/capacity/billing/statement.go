@@ -220,24 +220,6 @@ func (bk *Book) takeTurn(s *statement) error {
 	return nil
 }
 
-// Standing returns the time at which a month was closed, or else whether it can be closed, as far as that is known
-// without the checks of its ledger. The book's range and the charges must include the month.
-func (bk *Book) Standing(month tally.Span, charges []*Charge) (closedAt time.Time, canClose bool) {
-	draft := &statement{Month: month.Start.Format(MonthFormat), Span: month}
-	if i := slices.IndexFunc(bk.statements, func(s *statement) bool { return s.Month == draft.Month }); i >= 0 {
-		return bk.statements[i].Time, false
-	}
-	hasEntries, cost := false, 0.0
-	for _, c := range charges {
-		if c.Month == draft.Month {
-			hasEntries = hasEntries || len(c.Seconds) > 0
-			cost += c.Seconds.Cost()
-		}
-	}
-	isDue := bk.takeTurn(draft) == nil && bk.FirstProvisional(draft.Start, draft.End).IsZero()
-	return time.Time{}, isDue && hasEntries && !math.IsNaN(cost)
-}
-
 // close returns the statement of the month that is the request's range. With force, its ledger may be incomplete.
 func (bk Book) close(ctx context.Context, query rules.QueryFunc, force bool) (*statement, error) {
 	s := &statement{Month: bk.Month, Span: tally.MonthOf(bk.Start), Currency: bk.Currency, Prices: bk.Prices}

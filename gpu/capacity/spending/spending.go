@@ -24,19 +24,8 @@ import (
 type Overview struct {
 	AsOf               time.Time
 	Teams, Departments []Account // By name.
-	LastMonth          Month
 	// Notes say what the figures lack.
 	Notes []string
-}
-
-// Month is the month before the one that has the last moment before Overview.AsOf.
-type Month struct {
-	tally.Span
-	Name     string    // Such as 2026-11.
-	ClosedAt time.Time // Zero while the month is open.
-	// CanClose says that the month is the next to close, has ended long enough ago, has no provisional hours, and has a
-	// price for all its time. The checks against the scheduler are left to the closing.
-	CanClose bool
 }
 
 // Account is what a team or a department spends in a period. Unless noted, amounts are in the budget's unit, and NaN if
@@ -59,8 +48,6 @@ type Account struct {
 	// LastDay is the amount of the 24 hours up to Overview.AsOf. UsualDay is that of the costliest day of a usual week.
 	// Both are at the prices of Overview.AsOf, so that a new price does not make a day unusual.
 	LastDay, UsualDay float64
-	// LastMonth is what is owed for Overview.LastMonth. It is always money.
-	LastMonth float64
 }
 
 // HasBudget reports whether the account has a budget.
@@ -116,7 +103,7 @@ func Read(ctx context.Context, bkt objstore.Bucket, query rules.QueryFunc, book 
 		return nil, fmt.Errorf("check the credential's access to budgets: %w", err)
 	}
 
-	o := &Overview{AsOf: cal.asOf, LastMonth: r.lastMonth()}
+	o := &Overview{AsOf: cal.asOf}
 	for _, name := range r.teamNames() {
 		if isVisible(name) {
 			o.Teams = append(o.Teams, r.teamAccount(name))
@@ -185,15 +172,11 @@ func (r *records) complete(a Account, owed debts, members func(time.Time) []stri
 	if a.HasBudget() {
 		a.Period = tally.PeriodOf(r.last, a.Budget.Period)
 	}
-	for _, d := range owed.billedIn(r.previousMonth()) {
-		a.LastMonth += d.cost
-	}
 	for _, d := range owed.billedIn(a.Period) {
 		a.Spent += d.in(a.Budget)
 		a.track(a.Spent, d.day())
 	}
 	// Bills are whole cents, which floating point does not add up exactly.
-	a.LastMonth = math.Round(100*a.LastMonth) / 100
 	if !a.Budget.InGPUHours {
 		a.Spent = math.Round(100*a.Spent) / 100
 	}
@@ -265,13 +248,6 @@ func (r *records) project(a Account, current use, members func(time.Time) []stri
 		a.Reason = "too little history to measure the error"
 	}
 	return a
-}
-
-func (r *records) lastMonth() Month {
-	span := r.previousMonth()
-	m := Month{Span: span, Name: span.Start.Format(billing.MonthFormat)}
-	m.ClosedAt, m.CanClose = r.book.Standing(span, r.charges)
-	return m
 }
 
 // notes say what the figures of some accounts lack.
