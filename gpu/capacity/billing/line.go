@@ -4,8 +4,8 @@ import (
 	"encoding/json"
 	"fmt"
 	"slices"
-	"unique"
 
+	jsoniter "github.com/json-iterator/go"
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 
@@ -28,37 +28,38 @@ type lineItem struct {
 // labelSet holds labels as a JSON object.
 //
 // INVARIANT: The text is as newLabelSet writes it, so equal labels are ==. After decoding, call normalizeLabels.
-type labelSet struct{ text unique.Handle[string] }
+type labelSet string
 
 func newLabelSet(pairs map[string]string) labelSet {
 	text, _ := json.Marshal(pairs) // Strings always encode.
-	return labelSet{unique.Make(string(text))}
+	return labelSet(text)
 }
 
 // MarshalJSON implements json.Marshaler.
-func (s labelSet) MarshalJSON() ([]byte, error) { return []byte(s.text.Value()), nil }
+func (s labelSet) MarshalJSON() ([]byte, error) { return []byte(s), nil }
 
 // UnmarshalJSON implements json.Unmarshaler.
 func (s *labelSet) UnmarshalJSON(text []byte) error {
-	s.text = unique.Make(string(text))
+	*s = labelSet(text)
 	return nil
 }
 
 // pairs parses the labels.
 func (s labelSet) pairs() (pairs map[string]string) {
-	_ = json.Unmarshal([]byte(s.text.Value()), &pairs) // By the invariant, the text is valid.
+	_ = jsoniter.UnmarshalFromString(string(s), &pairs) // By the invariant, the text is valid.
 	return pairs
 }
 
-// normalizeLabels checks the labels of days that have been decoded, and establishes the invariant of labelSet.
+// normalizeLabels checks the labels of days that have been decoded, establishes the invariant of labelSet, and makes
+// equal labels share their memory.
 func normalizeLabels(days []billedDay) error {
-	normal := map[labelSet]labelSet{{}: newLabelSet(map[string]string{})} // The field may be absent.
+	normal := map[labelSet]labelSet{"": "{}"} // The field may be absent.
 	for _, day := range days {
 		for i, l := range day.Lines {
 			set, isKnown := normal[l.Labels]
 			if !isKnown {
 				pairs := map[string]string{}
-				if err := json.Unmarshal([]byte(l.Labels.text.Value()), &pairs); err != nil {
+				if err := jsoniter.UnmarshalFromString(string(l.Labels), &pairs); err != nil {
 					return fmt.Errorf("labels of a line: %w", err)
 				}
 				set = newLabelSet(pairs)

@@ -136,9 +136,7 @@ func (d billedDay) minus(billed billedDay) (differences []lineItem) {
 			differences = append(differences, l)
 		}
 	}
-	slices.SortFunc(differences, func(a, b lineItem) int {
-		return strings.Compare(a.Labels.text.Value(), b.Labels.text.Value())
-	})
+	slices.SortFunc(differences, func(a, b lineItem) int { return cmp.Compare(a.Labels, b.Labels) })
 	return differences
 }
 
@@ -149,7 +147,9 @@ func billedSoFar(statements []*statement) map[int64]billedDay {
 		for _, day := range slices.Concat(s.Days, s.Corrections) {
 			// Lines add up, because the lines of a correction are differences. A correction's Steps are totals, and replace the
 			// earlier ones.
-			day.Lines = slices.Concat(billed[day.Start.Unix()].Lines, day.Lines)
+			if before, isCorrected := billed[day.Start.Unix()]; isCorrected {
+				day.Lines = slices.Concat(before.Lines, day.Lines)
+			}
 			billed[day.Start.Unix()] = day
 		}
 	}

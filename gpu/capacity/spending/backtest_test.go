@@ -30,11 +30,11 @@ type method struct {
 	total func(h history, elapsed int) float64
 }
 
-func sum(amounts []float64) float64 {
-	if len(amounts) == 0 {
-		return 0
+func sum(amounts []float64) (total float64) {
+	for _, amount := range amounts {
+		total += amount
 	}
-	return mean(amounts) * float64(len(amounts))
+	return total
 }
 
 func lastMonth(h history, elapsed int) float64 {
@@ -119,7 +119,11 @@ func backtest(t *testing.T, accounts []history) (overall []float64) {
 // simulate returns the daily GPU-hours of each team of a fleet whose demand grows by a share of the fleet each week.
 func simulate(t *testing.T, seed uint64, growth float64) (accounts []history) {
 	t.Helper()
-	const days, step = 120, 3 * time.Hour
+	const days = 120
+	step := 3 * time.Hour
+	if testing.Short() {
+		step = 24 * time.Hour
+	}
 	start := time.Date(2026, 1, 1, 0, 0, 0, 0, time.UTC)
 	cfg := fleet.DefaultConfig()
 	cfg.Seed, cfg.Nodes = seed, 24
@@ -228,5 +232,5 @@ func TestBacktestOnHelios(t *testing.T) {
 	}
 	const june = 61 // The months that are scored start in July.
 	overall := backtest(t, []history{readHelios(t, path)[june:]})
-	require.Less(t, overall[0], overall[2])
+	require.Less(t, overall[0], min(overall[1], overall[2]))
 }

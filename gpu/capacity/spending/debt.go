@@ -59,8 +59,9 @@ func debtsOf(charges []*billing.Charge) (teams, departments map[string]debts) {
 			}
 		}
 		if endsMonth := i+1 == len(charges) || charges[i+1].Month != c.Month; endsMonth {
-			roundBills(teams, ofMonth, "team")
-			roundBills(departments, ofMonth, billing.DepartmentLabel)
+			exact := amountsOf(ofMonth)
+			roundBills(teams, exact, "team")
+			roundBills(departments, exact, billing.DepartmentLabel)
 			clear(ofMonth)
 		}
 	}
@@ -85,13 +86,21 @@ func debtsOfTeams(c *billing.Charge) map[string]*debt {
 	return byTeam
 }
 
-// roundBills adds what rounding makes of a month's costs to the last debt of each account. label names the accounts.
-func roundBills(accounts map[string]debts, costs map[payer]float64, label string) {
-	var exact tally.Amounts
+// amountsOf returns each cost as one GPU-hour at that price.
+func amountsOf(costs map[payer]float64) (seconds tally.Amounts) {
+	b := labels.NewScratchBuilder(0) // labels.FromStrings would allocate a symbol table for each payer.
 	for p, cost := range costs {
-		ls := labels.FromStrings("team", p.team, billing.DepartmentLabel, p.department, billing.CostCenterLabel, p.costCenter)
-		exact = append(exact, tally.Amount{Labels: ls, Value: 3600, Price: cost}) // One GPU-hour at that cost.
+		b.Reset()
+		b.Add(billing.CostCenterLabel, p.costCenter)
+		b.Add(billing.DepartmentLabel, p.department)
+		b.Add("team", p.team)
+		seconds = append(seconds, tally.Amount{Labels: b.Labels(), Value: 3600, Price: cost})
 	}
+	return seconds
+}
+
+// roundBills adds what rounding makes of a month's costs to the last debt of each account. label names the accounts.
+func roundBills(accounts map[string]debts, exact tally.Amounts, label string) {
 	parts := exact.Groups(label)
 	for name, bill := range billing.BilledBy(exact, label) {
 		if ds := accounts[name]; len(ds) > 0 {
