@@ -65,6 +65,9 @@ const BIN = inRepository(process.env.VARVE_BIN ?? "bin");
 
 export const VARVE = process.env.VARVE ?? join(BIN, "varve");
 
+/** The promtool from "make tools". */
+export const PROMTOOL = inRepository(".tools/promtool-2");
+
 /** Starts bin/varve, or $VARVE, on a free port. */
 export function startVarve(args, files) {
   return startServer(VARVE, () => ["--web.listen-address=127.0.0.1:0", ...args], files);

@@ -4,7 +4,7 @@ import { type Episode, formatEpisode, formatLength, loadEpisodes } from "../lib/
 import { type Load, type Sample, selector, useLoad, useSession } from "../lib/api";
 import { formatTime, plural } from "../lib/format";
 import { groupBy, trueFirst } from "../lib/math";
-import { LEDGER, alertsOf, around, severities, severityOf, subjectOf } from "../lib/model";
+import { LEDGER, alertsOf, around, firingAlerts, severities, severityOf, subjectOf } from "../lib/model";
 import { type Runbook, runbookLink, useRunbook } from "../lib/runbook";
 import { useSilences } from "../lib/silences";
 import { type Window, setWindow, useNow } from "../lib/time";
@@ -64,10 +64,11 @@ export function AlertBanner({ load, window }: { load: Load<Episode[]>; window: W
   );
 }
 
-/** Names the present alerts of some GPUs, whatever time the page shows. */
+/** Names the present alerts of a team's GPUs and spend, whatever time the page shows. */
 export function FiringNow({ labels, lead }: Pick<Scope, "labels"> & { lead: string }) {
   const now = useNow();
-  const query = alertsOf(labels, LEDGER + selector(labels));
+  const ofSpend = firingAlerts(selector({ team: labels.team, varve_sum_of: "team" }));
+  const query = `${alertsOf(labels, LEDGER + selector(labels))} or ${ofSpend}`;
   const load = useLoad((api) => api.query(query, now), [query, now]);
   if (!load.error && !load.data?.length) return null;
   const toEpisode = ({ labels }: Sample): Episode => ({

@@ -1,6 +1,6 @@
 // The parts of pages that show a report of /api/v1/capacity; see gpu/capacity/report.go.
 import { useMemo } from "preact/hooks";
-import { Client, type Labels, useLoad, useSession } from "../lib/api";
+import { Client, type Labels, type Load, useLoad, useSession } from "../lib/api";
 import { type Unit, format, formatDate, formatTimeWithoutZone } from "../lib/format";
 import { tableLink } from "../lib/links";
 import { around, during, links, states } from "../lib/model";
@@ -17,7 +17,7 @@ interface Measure {
   unit?: string;
   query?: string;
 }
-type Row = (string | number | null)[];
+export type Row = (string | number | null)[];
 
 interface ReportTable {
   id: string;
@@ -59,6 +59,7 @@ export interface Report {
   summary: (Measure & { value: number | null })[];
   tables: ReportTable[];
   forecasts: Forecast[];
+  purchase?: { date: string; summary: string };
   notes: string[];
 }
 
@@ -70,6 +71,8 @@ const ranges = {
   "last-week": "Last week",
   "this-month": "This month",
   "last-month": "Last month",
+  "this-quarter": "This quarter",
+  "last-quarter": "Last quarter",
   "this-year": "This year",
   "last-year": "Last year",
   custom: "Custom range",
@@ -81,17 +84,19 @@ const settings = ["range", "start", "end", "timezone", "period", "cluster", "pri
 /** Returns the settings, for links to another report on the same period. */
 export const sameReport = () => Object.fromEntries(settings.map((name) => [name, param(name)]));
 
-function reportPath(more: Params) {
+export function reportPath({ purchase_price = "", ...more }: Params) {
   const { price, ...others } = sameReport();
   const ofTeam = param("team") && { team: param("team"), sort: "cost" };
   const params = new URLSearchParams(search({ ...others, ...ofTeam, ...more }));
   appendPrices(params, price);
+  appendPrices(params, String(purchase_price), "purchase_price");
   return `capacity?${params}`;
 }
 
-export function useReport() {
-  const path = reportPath({ limit: 1000 });
-  return useLoad((api) => api.get<Report>(path), [path]);
+/** Loads the usual report, or one with more parameters. While it is not wanted, the load has no data. */
+export function useReport(more: Params = { limit: 1000 }, isWanted = true) {
+  const path = isWanted && reportPath(more);
+  return useLoad(async (api) => (path ? api.get<Report>(path) : undefined), [path]) as Load<Report>;
 }
 
 /** Returns the local midnight of a date or timestamp in the report's zone, so that it is shown as the same date. */
@@ -103,7 +108,8 @@ const wallClock = (text: string) => parseTime(text.slice(0, 16));
 /** Returns the start of a timestamp's day, at the same offset from UTC. */
 export const midnight = (time: string) => time.replace(/T[\d:]+/, "T00:00:00");
 
-export function ReportControls({ report }: { report?: Report }) {
+/** only names the one choice, besides the price, that applies to a view without the usual report. */
+export function ReportControls({ report, only }: { report?: Report; only?: "range" | "cluster" }) {
   // Without a time range, the querier would load all of history.
   const clusters = useLoad(
     (api) => {
@@ -126,23 +132,39 @@ export function ReportControls({ report }: { report?: Report }) {
     const start = (report?.start ?? new Date((clock() - 30 * DAY) * 1000).toISOString()).slice(0, 10);
     setParams(range === "custom" ? { range: "", start, end: "" } : { range, start: "", end: "" });
   };
-  return (
+  const range = (
     <>
       <Select label="Time range" options={ranges} value={custom ? "custom" : param("range")} onChange={setRange} />
       {custom && [field("start", "First day", dateOf("start")), field("end", "End, exclusive", dateOf("end"))]}
-      {(param("cluster") || clusters.data?.[1]) && (
-        <Select
-          label="Cluster"
-          options={Object.fromEntries([...choices].map((c) => [c, c || "All clusters"]))}
-          value={param("cluster")}
-          onChange={(cluster) => setParams({ cluster })}
-        />
-      )}
+    </>
+  );
+  const cluster = (param("cluster") || clusters.data?.[1]) && (
+    <Select
+      label="Cluster"
+      options={Object.fromEntries([...choices].map((c) => [c, c || "All clusters"]))}
+      value={param("cluster")}
+      onChange={(cluster) => setParams({ cluster })}
+    />
+  );
+  const price = field("price", "Price of a GPU-hour, such as 2.50 or H100=2.50, 1.20", {
+    placeholder: "Price per GPU-hour",
+  });
+  if (only)
+    return (
+      <>
+        {{ range, cluster }[only]}
+        {price}
+      </>
+    );
+  return (
+    <>
+      {range}
+      {cluster}
       {field("timezone", "Time zone", {
         placeholder: `Time zone: ${report?.timezone ?? ""}`,
         suggestions: ["UTC", ...Intl.supportedValuesOf("timeZone")],
       })}
-      {field("price", "Price of a GPU-hour, such as 2.50 or H100=2.50, 1.20", { placeholder: "Price per GPU-hour" })}
+      {price}
       <button aria-pressed={!!param("promql")} onClick={() => setParams({ promql: param("promql") ? "" : 1 })}>
         <Icon name="code" /> PromQL
       </button>
@@ -166,7 +188,7 @@ export function describePeriod({ start, end, timezone, estimate, prices, provisi
   return days + provisional + (estimate ? " · Estimate" : "") + (prices ? ` · ${prices}` : "");
 }
 
-function Download({ params, file, ...button }: { file: string; params: Params; text: string; quiet?: boolean }) {
+export function Download({ params, file, ...button }: { file: string; params: Params; text: string; quiet?: boolean }) {
   const content = async () => (await new Client().send(`api/v1/${reportPath(params)}`)).blob();
   return <DownloadButton {...button} file={param("price") ? `estimate-${file}` : file} content={content} />;
 }
@@ -297,7 +319,7 @@ export function PeriodChart({ table, wide }: { table: ReportTable; wide: boolean
       ),
     [table],
   );
-  const periods = { "": "Automatic", day: "By day", week: "By week", month: "By month" };
+  const periods = { "": "Automatic", day: "By day", week: "By week", month: "By month", quarter: "By quarter" };
   return (
     <Card
       title={`GPU-hours ${table.title.toLowerCase()}`}
@@ -314,6 +336,10 @@ export function PeriodChart({ table, wide }: { table: ReportTable; wide: boolean
 
 export const tableOf = (report: Report, id: string) => report.tables.find((t) => t.id === id)!;
 
+/** Returns the rows of a table with their cells by the IDs of the columns. */
+export const recordsOf = <T,>({ columns, rows }: Pick<ReportTable, "columns" | "rows">) =>
+  rows.map((row) => Object.fromEntries(columns.map((c, i) => [c.id, row[i]])) as T);
+
 /** Returns the notes of a report, apart from those that a table shows itself. */
 export const notesOf = (report: Report) =>
   report.notes.filter((note) => !report.tables.some((t) => t.warnings?.includes(note)));
@@ -324,18 +350,23 @@ interface TableCardProps {
   /** The parameters of the report, if they are not those of the page. */
   period?: Params;
   only?(row: Row): boolean;
+  /** Changes columns, by their IDs. */
+  overrides?: Record<string, Partial<Column<Row>>>;
 }
 
 /** Shows a table. The table of users is left out if no exporter names any, as are some that are usually empty. */
-export function TableCard({ id, report, period, only = () => true }: TableCardProps) {
+export function TableCard({ id, report, period, only = () => true, overrides }: TableCardProps) {
   const restricted = useSession().matchers.length > 0;
   const table = tableOf(report, id);
+  if (!table) return null;
   if (id === "users" && !table.rows.some(([, user]) => user)) return null;
   if (HIDDEN_IF_EMPTY.includes(id) && !table.rows.length) return null;
-  const labelsOf = (row: Row) => Object.fromEntries(table.columns.map((c, i) => [c.id, row[i]])) as Labels;
+  const labelsOf = (row: Row) => recordsOf<Labels>({ ...table, rows: [row] })[0];
   const targets = targetsOf(report);
-  const oneCluster = id !== "clusters" && tableOf(report, "clusters").rows.length === 1;
+  const oneCluster = id !== "clusters" && tableOf(report, "clusters")?.rows.length === 1;
   const hidden = ["to", "id", "incident", oneCluster && "cluster", report.team && "team"];
+  // These tables are wide enough, and the table chargeback has the same labels.
+  if (["teams", "users", "workloads"].includes(id)) hidden.push("department", "cost_center");
   const columns = table.columns.map((c, i): Column<Row> => {
     const column = { title: c.title, value: (row: Row) => row[i] };
     if (c.id === "status") {
@@ -373,7 +404,9 @@ export function TableCard({ id, report, period, only = () => true }: TableCardPr
       )}
       <Table
         id={id}
-        columns={columns.filter((_, i) => !hidden.includes(table.columns[i].id))}
+        columns={table.columns.flatMap((c, i) =>
+          hidden.includes(c.id) ? [] : { ...columns[i], ...overrides?.[c.id] },
+        )}
         rows={id === "periods" ? table.rows.toReversed() : table.rows.filter(only)}
         empty={restricted ? "None that this credential may see." : "None in this time range."}
       />

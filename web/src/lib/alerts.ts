@@ -75,7 +75,7 @@ const MAX_FLEET_ALERTS = 300;
 
 /** Returns the episodes of all alerts that have some words in their labels, the latest first. */
 export async function loadFleetEpisodes(api: Client, words: string[], window: Window) {
-  const names = ["alertname", "severity", "cluster", "rack", "node", "uuid", "team", "workload"];
+  const names = ["alertname", "severity", "cluster", "rack", "node", "uuid", "team", "department", "workload"];
   const read = async (severity: string) => {
     const all: Query = (over) => {
       const firing = matchingWords(words, names, severity, (match) => firingAlerts(match, over));

@@ -186,7 +186,9 @@ export function withStart(match: string, alerts: string, over = (series: string)
 }
 
 /** Identifies the most specific part of the fleet that some labels name, as subjectOf chooses it. */
-export function subjectKey({ cluster, rack, node, uuid, team, workload, alertname }: Partial<Labels>) {
+export function subjectKey(labels: Partial<Labels>) {
+  const { cluster, rack, node, uuid, team, department, workload, alertname, varve_sum_of } = labels;
+  if (varve_sum_of) return `${varve_sum_of}\n${team ?? department}`;
   if (uuid) return uuid;
   if (node) return `node\n${cluster}\n${node}`;
   if (workload) return `workload\n${cluster}\n${team}\n${workload}`;
@@ -378,8 +380,17 @@ export const links = {
   failure: (id: string) => href("failure", { id, price: param("price") }),
 };
 
-/** Returns the most specific part of the fleet that an alert's labels name. */
+/** Returns the team or the department of an alert on spend. Its link covers the alert's period, as in gpu/page.go. */
+function payerOf({ team, department, period = "14d" }: Labels) {
+  const isYear = /^\d{4}$/.test(period);
+  const time = isYear ? { start: `${period}-01-01`, end: `${Number(period) + 1}-01-01` } : { range: period };
+  if (team) return { name: `Team ${team}`, link: href("team", { team, ...time }) };
+  return { name: `Department ${department}`, link: href("capacity", { tab: "budgets", department, ...time }) };
+}
+
+/** Returns the most specific part of the fleet that an alert's labels name, or else whose spend it is about. */
 export function subjectOf(l: Labels, time = sameTime()) {
+  if (l.varve_sum_of) return payerOf(l);
   // The port of a node, or the coolant loop of a rack.
   const named = (place: string) => [place, l.device, l.cdu].filter(Boolean).join(" ");
   if (l.alertname === "GPUFailure" && l.failure) return { name: l.node ?? l.failure, link: links.failure(l.failure) };

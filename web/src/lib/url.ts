@@ -73,6 +73,6 @@ const BETWEEN_PRICES = /(?<!\d),|,(?!(?:\d+|\d{3}\.\d+)\s*(?:,|$))/;
 export const markEstimate = (text: string) => (param("price") ? `Estimate: ${text}` : text);
 
 /** Adds a list of prices, as the user has entered it, to the parameters of a request. */
-export function appendPrices(params: URLSearchParams, entered: string) {
-  for (const price of entered.split(BETWEEN_PRICES)) if (price.trim()) params.append("price", price.trim());
+export function appendPrices(params: URLSearchParams, entered: string, name = "price") {
+  for (const price of entered.split(BETWEEN_PRICES)) if (price.trim()) params.append(name, price.trim());
 }

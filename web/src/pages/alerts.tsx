@@ -110,7 +110,7 @@ function TeamAlerts() {
   const runbook = useRunbook().data;
   const matches = searchFilter();
   return (
-    <Card title="Firing alerts" note="Of your workloads, and of the GPUs, nodes and racks that they use">
+    <Card title="Firing alerts" note="Of your spend, your workloads, and the GPUs, nodes and racks that they use">
       <Loaded load={load} what="the alerts">
         {(alerts) => (
           <Table

@@ -1,7 +1,10 @@
+import type { VNode } from "preact";
 import { useMemo } from "preact/hooks";
+import { BUDGETS, Budgets } from "../components/budgets";
 import { Chart, type Line } from "../components/chart";
 import { FilterChips, Segmented } from "../components/controls";
 import { Card, Empty, Loaded, Notice, PageHeader } from "../components/layout";
+import { DepartmentCard, Departments, Quotas } from "../components/organization";
 import {
   Figures,
   type Forecast,
@@ -20,30 +23,73 @@ import {
   useReport,
 } from "../components/report";
 import { VerdictList } from "../components/verdicts";
+import type { Labels } from "../lib/api";
 import { formatDate } from "../lib/format";
 import { DAY } from "../lib/time";
-import { choice, param, setParams } from "../lib/url";
+import { choice, param, setParams, withParams } from "../lib/url";
+import { Plan } from "./plan";
 
-const tabs = { overview: "Overview", usage: "Usage", failures: "Failures", billing: "Billing" };
+const tabs = {
+  overview: "Overview",
+  usage: "Usage",
+  failures: "Failures",
+  billing: "Billing",
+  budgets: "Budgets",
+  quotas: "Quotas",
+  plan: "Plan",
+};
+
+/** The tabs that load a report of their own, with the choice that applies to each, and its subtitle. */
+const ownReports: Record<string, { only: "range" | "cluster"; subtitle: string } | undefined> = {
+  budgets: { only: "range", subtitle: "The budgets for all clusters, as of the end of the time range" },
+  plan: { only: "cluster", subtitle: "The GPUs to buy, from the peak hours and the availability so far" },
+};
+
+/** The tabs that can be limited to a department. */
+const byDepartment = ["billing", "budgets"];
 
 export function CapacityPage() {
-  const load = useReport();
+  const tab = choice("tab", tabs);
+  const own = ownReports[tab];
+  const load = useReport(undefined, !own);
+  const setTab = (next: string) =>
+    setParams({ tab: next, department: byDepartment.includes(next) ? param("department") : "" });
   return (
     <>
       <PageHeader
         title={param("team") ? `Capacity of team ${param("team")}` : "Capacity"}
-        below={load.data && describePeriod(load.data)}
+        below={own?.subtitle ?? (load.data && describePeriod(load.data))}
       >
-        <FilterChips names={["team"]} />
-        <ReportControls report={load.data} />
+        <FilterChips names={["team", "department"]} />
+        <ReportControls report={load.data} only={own?.only} />
       </PageHeader>
       <div class="controls">
-        <Segmented label="View" options={tabs} value={choice("tab", tabs)} onChange={(tab) => setParams({ tab })} />
+        <Segmented label="View" options={tabs} value={tab} onChange={setTab} />
       </div>
-      <Loaded load={load} what="the capacity report">
-        {(report) => <ReportView report={report} />}
-      </Loaded>
+      {tab === "budgets" && <BudgetsTab />}
+      {tab === "plan" && <Plan />}
+      {!own && (
+        <Loaded load={load} what="the capacity report">
+          {(report) => <ReportView report={report} />}
+        </Loaded>
+      )}
     </>
+  );
+}
+
+function BudgetsTab() {
+  const load = useReport(BUDGETS);
+  return (
+    <Loaded load={load} what="the budgets">
+      {(report) => (
+        <>
+          {report.notes.map((note) => (
+            <Notice>{note}</Notice>
+          ))}
+          <Budgets report={report} />
+        </>
+      )}
+    </Loaded>
   );
 }
 
@@ -54,7 +100,7 @@ function ReportView({ report }: { report: Report }) {
   const cards = (...ids: string[]) => ids.map((id) => <TableCard key={id} id={id} report={report} />);
   const unattributed = report.summary.filter((f) => f.id === "unattributedCost" && f.value !== 0).map((f) => f.id);
   const efficiency = efficiencyOf(report).filter((id) => id !== "peakMemory");
-  const views = {
+  const views: Record<string, VNode> = {
     overview: (
       <>
         <Findings report={report} />
@@ -65,6 +111,7 @@ function ReportView({ report }: { report: Report }) {
             <ForecastCard key={forecast.subject} forecast={forecast} report={report} />
           ))}
         </div>
+        <DepartmentCard id="departments" report={report} />
         {cards("teams")}
       </>
     ),
@@ -80,16 +127,20 @@ function ReportView({ report }: { report: Report }) {
         <div class="grid">{cards("models", "racks")}</div>
       </>
     ),
-    billing: (
+    billing: param("department") ? (
+      <Departments report={report} />
+    ) : (
       <>
         <Figures
           report={report}
           ids={["totalCost", "teamCost", ...unattributed, "operatorCost", "wasteCost", "energyCost"]}
         />
+        <Departments report={report} />
         {cards("teams", "months", "corrections", "reconciliation")}
         <VerdictList />
       </>
     ),
+    quotas: <Quotas report={report} />,
   };
   return (
     <>
@@ -105,16 +156,20 @@ function ReportView({ report }: { report: Report }) {
 const withDates = (text: string) =>
   text.split(/(\d{4}-\d\d-\d\d)/).map((part, i) => (i % 2 ? <time>{part}</time> : part));
 
+const tabsOfFindings: Labels = { budgets: "budgets", quota: "quotas" };
+
 function Findings({ report }: { report: Report }) {
   if (!report.findings.length) return null;
+  const linkOf = (id: string, labels?: Labels) => {
+    if (tabsOfFindings[id]) return withParams({ tab: tabsOfFindings[id] });
+    return labels && targetsOf(report)[Object.keys(labels)[0]](labels);
+  };
   return (
     <div class="findings">
-      {report.findings.map(({ title, answer, detail, labels }) => (
+      {report.findings.map(({ id, title, answer, detail, labels }) => (
         <div class="tile" role="group" aria-label={title}>
           <div class="label">{title}</div>
-          <div class="value">
-            {labels ? <a href={targetsOf(report)[Object.keys(labels)[0]](labels)}>{answer}</a> : answer}
-          </div>
+          <div class="value">{linkOf(id, labels) ? <a href={linkOf(id, labels)}>{answer}</a> : answer}</div>
           <div>{withDates(detail)}</div>
         </div>
       ))}

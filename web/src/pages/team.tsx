@@ -1,5 +1,7 @@
 import { FiringNow } from "../components/alerts";
+import { TeamBudget } from "../components/budgets";
 import { Loaded, Notice, PageHeader } from "../components/layout";
+import { DepartmentCard, QuotaCard, hasQuotas } from "../components/organization";
 import {
   Figures,
   PeriodChart,
@@ -52,8 +54,11 @@ function Team({ team }: { team: string }) {
               <Notice>{note}</Notice>
             ))}
             <Figures report={report} ids={["teamCost", "wasteCost", "operatorCost"]} renamed={renamed(report)} />
+            <TeamBudget report={report} />
             <Figures report={report} ids={["busy", "idle", "stalled", "blocked", "wasteRatio"]} />
             <Figures report={report} ids={[...efficiencyOf(report), "energy"]} />
+            <DepartmentCard id="chargeback" report={report} />
+            {hasQuotas(report) && <QuotaCard report={report} />}
             <TableCard id="workloads" report={report} />
             <TableCard id="oversized" report={report} />
             <TableCard id="users" report={report} />

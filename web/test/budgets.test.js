@@ -1,0 +1,262 @@
+// Uses departments, budgets, quotas and the purchase plan on an imported ledger, and compares them with the API.
+import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
+import { createHash } from "node:crypto";
+import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { after, before } from "node:test";
+import { HOSTILE } from "./fixture.js";
+import { PROMTOOL, VARVE, eventually, launchBrowser, settled, startVarve } from "./harness.js";
+import { button, card, download, link, param, settlesAt, shows, testsOf, tile } from "./page.js";
+
+const HOURS = 46 * 24; // From October 1 to November 15, 2025.
+const NOVEMBER = "start=2025-11-01&end=2025-11-16";
+
+/** The GPUs of each workload in an hour. Robotics adds a workload on November 2. */
+const workloads = [
+  { team: "robotics", workload: "notebook", state: "idle", gpus: () => 8 },
+  { team: "robotics", workload: "grasp", state: "busy", gpus: (hour) => (hour < 32 * 24 ? 0 : 4) },
+  { team: "vision", workload: "train", state: "busy", gpus: (hour) => 8 + Math.floor(hour / 168) },
+  { team: HOSTILE, workload: HOSTILE, state: "busy", gpus: (hour) => (hour < 32 * 24 ? 1 : 2) },
+  { team: "stray", workload: "test", state: "busy", gpus: () => 1 },
+];
+
+function ledgerText() {
+  const series = (name, labels, gpus) => {
+    const pairs = Object.entries(labels).map(([name, value]) => `${name}=${JSON.stringify(value)}`);
+    const timeOf = (hour) => Date.UTC(2025, 9, 1, hour, 30) / 1000;
+    return Array.from({ length: HOURS }, (_, i) => `varve:ledger_${name}{${pairs}} ${3600 * gpus(i)} ${timeOf(i)}\n`);
+  };
+  const pool = { cluster: "east", model: "H100" };
+  const free = (hour) => workloads.reduce((left, w) => left - w.gpus(hour), 29);
+  const lines = [
+    ...series("recorded_seconds", {}, () => 1),
+    ...series("team_seconds", { ...pool, state: "free" }, free),
+    ...workloads.flatMap(({ gpus, workload: _workload, ...of }) => series("team_seconds", { ...pool, ...of }, gpus)),
+    ...workloads.flatMap(({ gpus, ...of }) => series("workload_seconds", { ...pool, ...of }, gpus)),
+  ];
+  return `${lines.join("")}# EOF\n`;
+}
+
+const inTenant = (entries) => entries.map((entry) => ({ from: "2025-01-01", tenant: "anonymous", ...entry }));
+const organization = {
+  teams: inTenant([
+    { team: "robotics", department: "research", cost_center: "4711", budget: 15000, per: "month", quota: 8 },
+    { team: "vision", department: "research", cost_center: "4712", budget_gpu_hours: 40000, per: "quarter", quota: 24 },
+    { team: HOSTILE, department: HOSTILE, cost_center: HOSTILE, budget: 1000, per: "year" },
+  ]),
+  departments: inTenant([{ department: "research", budget: 60000, per: "month" }]),
+};
+
+// Each token is the name of its credential.
+const credentials = Object.entries({
+  admin: { tenants: ["*"], scopes: ["read", "rules"] },
+  robotics: { tenants: ["anonymous"], scopes: ["read"], matchers: '{team="robotics"}' },
+}).map(([name, grant]) => ({ name, token_sha256: createHash("sha256").update(name).digest("hex"), ...grant }));
+
+/** These have the labels of the built-in alerts, which fire only in the present period. */
+const alertRules = [
+  { varve_sum_of: "team", team: "robotics", department: "research", period: "2025-11" },
+  { varve_sum_of: "department", department: "research", period: "2025" },
+].map((labels) => ({ alert: "BudgetExceeded", expr: "vector(1)", labels: { severity: "warning", ...labels } }));
+
+let browser, varve, dir;
+const uiTest = testsOf(() => ({ browser, varve }));
+
+const call = (path, init) => fetch(`${varve.url}/${path}`, { headers: { Authorization: "Bearer admin" }, ...init });
+const report = async (query) => (await (await call(`api/v1/capacity?${query}`)).json()).data;
+
+/** Returns the rows of a table of the API, with their cells by the IDs of the columns. */
+async function records(id, query) {
+  const { columns, rows } = (await report(`table=${id}&${query}`)).tables[0];
+  return rows.map((row) => Object.fromEntries(columns.map((c, i) => [c.id, row[i]])));
+}
+
+before(async () => {
+  dir = mkdtempSync(join(tmpdir(), "varve-budgets-"));
+  const run = (program, ...args) => execFileSync(program, args, { cwd: dir, stdio: "pipe" });
+  writeFileSync(join(dir, "ledger.txt"), ledgerText());
+  run(PROMTOOL, "tsdb", "create-blocks-from", "openmetrics", "--max-block-duration=1000h", "ledger.txt", "blocks");
+  const storage = `--storage.path=${join(dir, "data")}`;
+  run(VARVE, "import", "blocks", storage);
+  const args = [
+    storage,
+    "--auth.credentials-file=credentials.yaml",
+    "--capacity.organization-file=organization.yaml",
+    "--capacity.price=2.53",
+    "--no-gpu.model",
+    "--limits.min-rule-interval=1s",
+    "--rules.poll-interval=1s",
+    "--rules.query-offset=0s",
+  ];
+  const files = { "credentials.yaml": JSON.stringify(credentials), "organization.yaml": JSON.stringify(organization) };
+  [browser, varve] = await Promise.all([launchBrowser(), startVarve(args, files)]);
+  const group = JSON.stringify({ name: "spend", interval: "2s", rules: alertRules });
+  await eventually(async () => assert.ok((await call("config/v1/rules/test", { method: "POST", body: group })).ok));
+  await eventually(async () => assert.match(await (await call("api/v1/query?query=ALERTS")).text(), /robotics/));
+});
+after(async () => {
+  await Promise.all([browser?.close(), varve?.stop()]);
+  rmSync(dir, { recursive: true });
+});
+
+const money = (v) => v.toLocaleString("en-US", { minimumFractionDigits: 2, maximumFractionDigits: 2 });
+const column = (scope, title) => scope.locator(`td[data-title="${title}"]`).allTextContents();
+const account = (page, name) => page.getByRole("group", { name: `Budget of ${name}`, exact: true });
+const figures = (scope) => scope.locator(".facts dd").allTextContents();
+
+async function press(page, control, key = "Enter") {
+  await control.focus();
+  await page.keyboard.press(key);
+}
+
+async function type(page, label, text) {
+  await press(page, page.getByLabel(label), "ControlOrMeta+a");
+  await page.keyboard.type(text);
+  await page.keyboard.press("Enter");
+}
+
+uiTest("from departments to their teams", { path: `capacity?tab=billing&${NOVEMBER}` }, async (page) => {
+  const [departments, teams] = [card(page, "Departments"), card(page, "Chargeback")];
+  const costs = (await records("departments", NOVEMBER)).map((d) => money(d.cost));
+  await settlesAt(page, () => column(departments, "Department"), ["research", HOSTILE, "No department"]);
+  assert.deepEqual(await column(departments, "Cost"), costs);
+  assert.match(await download(page, button(teams, "CSV")), /research,4711,robotics,/);
+
+  await press(page, link(departments, "research"));
+  await settlesAt(page, async () => (await column(teams, "Cost center")).sort(), ["4711", "4712"]);
+  await page.goBack();
+  await press(page, link(departments, "No department"));
+  await settlesAt(page, () => column(teams, "Team"), ["stray"]);
+  await press(page, button(page, "Usage"));
+  assert.equal(param(page, "department"), null);
+});
+
+uiTest("budgets have the figures of the API", { path: `capacity?${NOVEMBER}&cluster=east` }, async (page) => {
+  const tables = [];
+  page.on("request", (request) => tables.push(new URL(request.url()).searchParams.get("table")));
+  await press(page, button(page, "Budgets"));
+  const accounts = (await records("budgets", NOVEMBER)).filter((a) => a.budget !== null);
+  assert.deepEqual(
+    accounts.map((a) => a.status),
+    ["on track", "exceeded", "at risk", "on track"],
+  );
+  for (const a of accounts) {
+    const row = account(page, a.team ? `team ${a.team}` : `department ${a.department}`);
+    await shows(row.locator(".badge"), a.status);
+    const projected = money(a.projected) + (a.error ? ` ± ${money(a.error)}` : "");
+    const expected = [`${money(a.budget)} ${a.unit}`, money(a.spent), money(a.remaining), projected];
+    assert.deepEqual((await figures(row)).slice(0, 4), expected);
+  }
+  const { gap, waste, runsOut } = accounts.find((a) => a.team === "robotics");
+  const robotics = account(page, "team robotics");
+  await shows(robotics, `Nov ${Number(runsOut.slice(8))}, 2025`);
+  await shows(robotics, `by ${money(gap)} USD. Ending idle and stalled time would save ${money(waste)}, which closes`);
+  await shows(card(page, "Without a budget"), "stray");
+  await shows(page.locator(".footnote"), "The projection expects");
+  assert.match(await download(page, button(card(page, "Teams"), "CSV")), /research,robotics,2025-11,USD,at risk/);
+
+  assert.ok(!tables.includes("growth"));
+  await press(page, button(robotics, "What grew most?"), "Space");
+  await page.reload();
+  await settlesAt(page, () => column(robotics, "Workload"), ["grasp"]);
+  assert.match(await download(page, button(robotics, "CSV")), /east,robotics,grasp,0,1344,/);
+  await press(page, button(account(page, `team ${HOSTILE}`), "What grew most?"));
+  await settlesAt(page, () => column(page, "Workload"), [HOSTILE]);
+
+  await press(page, link(account(page, "department research"), "research"));
+  await settlesAt(page, () => page.locator(".account b a").allTextContents(), ["robotics", "vision"]);
+});
+
+uiTest("a finding leads to the quotas and their moves", { path: `capacity?${NOVEMBER}` }, async (page) => {
+  await press(page, tile(page, "Quota to move").getByRole("link"));
+  const [move] = await records("moves", NOVEMBER);
+  await settlesAt(page, () => column(page, "Reason"), ["robotics runs above its quota"]);
+  assert.deepEqual(await column(page, "From"), ["vision"]);
+  assert.deepEqual(await column(page, "GPUs"), [String(move.gpus)]);
+  const quotas = (await records("quotas", NOVEMBER)).filter((q) => q.quota !== null).map((q) => String(q.quota));
+  assert.deepEqual(await column(card(page, "Quotas"), "Quota"), quotas);
+});
+
+uiTest("a purchase plan", { path: `capacity?tab=plan&${NOVEMBER}`, statuses: [400] }, async (page) => {
+  const typeDate = async (digits) => {
+    await page.getByLabel("Needed on").focus();
+    await page.keyboard.type(digits, { delay: 50 });
+    await page.getByLabel("Needed on").blur();
+  };
+  await settled(page);
+  await typeDate("11252025");
+  await type(page, "Share of hours", "99%");
+  await type(page, "Purchase price", "H100=30000, A100=9000");
+  const query = "end=2025-11-16&date=2025-11-25&share=0.99&purchase_price=H100=30000";
+  const [today, lean] = await records("purchase", query);
+  await page.reload();
+  // Without waste, the GPUs suffice at both ends of the range.
+  const costs = [`${money(today.cost)} ${money(today.costLow)} to ${money(today.costHigh)}`, money(lean.cost)];
+  await settlesAt(page, () => column(page, "Cost"), costs);
+  assert.deepEqual(await column(page, "Waste"), ["As today", "Removed"]);
+  await shows(page.locator(".answer"), (await report(`table=purchase&${query}`)).purchase.summary);
+  assert.match(await download(page, button(page, "CSV")), /east,H100,today,29,.*,30000/);
+
+  await typeDate("06012027");
+  await shows(page.getByRole("status").filter({ hasText: "Cannot" }), /^Cannot plan for 2027-06-01: .* 2025-\S+\.$/);
+});
+
+for (const token of ["admin", "robotics"]) {
+  uiTest(`the links of alerts work for ${token}`, { token }, async (page) => {
+    for (const period of ["range=2025-11", "range=2025-Q4", "start=2025-01-01&end=2026-01-01"]) {
+      await page.goto(`./team?team=robotics&${period}`);
+      const [{ cost }] = await records("teams", `team=robotics&${period}`);
+      const [{ spent }] = await records("budgets", `team=robotics&${period}`);
+      await shows(tile(page, "Owed"), money(cost));
+      assert.equal((await figures(account(page, "team robotics")))[1], money(spent));
+      assert.deepEqual(await column(card(page, "Quotas"), "Quota"), ["8"]);
+
+      await page.goto(`./capacity?${period}`);
+      await press(page, tile(page, "Budgets").getByRole("link"));
+      await shows(account(page, "team robotics"), money(spent));
+      assert.equal(await page.locator(".account").count(), token === "admin" ? 4 : 1);
+    }
+  });
+
+  uiTest(`the alerts of ${token} name who spends`, { token, path: "alerts" }, async (page) => {
+    const subjects = token === "admin" ? ["Department research", "Team robotics"] : ["Team robotics"];
+    await settlesAt(page, async () => (await column(page, "Subject")).sort(), subjects);
+    await press(page, link(page, "Team robotics"));
+    assert.equal(param(page, "range"), "2025-11");
+    await shows(page.locator(".alerts"), "BudgetExceeded");
+  });
+}
+
+uiTest("a department's alert leads to its budget", { path: "alerts?tab=history" }, async (page) => {
+  await press(page, link(page, "Department research"));
+  await shows(account(page, "department research"), "2025-12");
+});
+
+uiTest("the tabs say how to start", { path: "capacity?tenant=other", statuses: [400] }, async (page) => {
+  for (const [tab, text] of Object.entries({
+    Billing: /^To group costs .* --capacity.organization-file\.$/,
+    Budgets: /^To track spending, .* --capacity.organization-file\.$/,
+    Quotas: /^To compare use .* --capacity.organization-file\.$/,
+    Plan: /^Cannot plan a purchase: the ledger has no GPUs\.$/,
+  })) {
+    await press(page, button(page, tab));
+    await page.getByRole("status").filter({ hasText: text }).waitFor();
+  }
+  await page.getByLabel("Price of a GPU-hour").waitFor();
+  await press(page, button(page, "Budgets"));
+  await page.getByLabel("Time range").selectOption("Last quarter");
+  await press(page, link(page, "organization file"));
+  await shows(page.locator("h1"), "Budgets");
+});
+
+for (const width of [390, 1280]) {
+  uiTest(`the pages fit ${width} pixels`, { viewport: { width, height: 800 } }, async (page) => {
+    const tabs = ["overview", "billing", "budgets&growth=team:robotics", "quotas", "plan"];
+    for (const path of [...tabs.map((tab) => `capacity?tab=${tab}`), "team?team=robotics"]) {
+      await page.goto(`./${path}&${NOVEMBER}`);
+      await settlesAt(page, () => page.evaluate(() => document.documentElement.scrollWidth), width);
+    }
+  });
+}
