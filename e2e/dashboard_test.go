@@ -43,7 +43,8 @@ func (v view) value(t *testing.T, title string, query int) float64 {
 var sparsePanels = []string{
 	"Faults", "Failed nodes", "Failures by cause", "Goodput", "Goodput by team",
 	"ECC errors", "Throttling", "NVLink errors", "PCIe replays", "Fabric errors", "Fabric links down",
-	"NVLink traffic", // The demo's exporters lack its fields.
+	"NVLink traffic",                                                          // The demo's exporters lack its fields.
+	"Budgets of departments", "Budgets of teams", "Share of the budget spent", // Only a live ruler records them.
 }
 
 // requireFull fails unless every query of the other panels has a result other than NaN.

@@ -207,6 +207,8 @@ func capacity() *board {
 	b.stat(4, "Failures", "none", "How often a GPU became unhealthy or left its node.",
 		orZero(total(failure.MetricFailedParts, "", ""), ledger.RackSeconds, ""))
 
+	b.budgets()
+
 	b.row("Supply and demand")
 	b.gpusByState(12, teams)
 	held := averageGPUs(teams, allocated)

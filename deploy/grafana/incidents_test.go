@@ -50,7 +50,17 @@ const incidents = `
 	# A GPU is repaired after 20 minutes.
 	DCGM_FI_DEV_GPU_UTIL{N4} 0x99
 	DCGM_FI_DEV_XID_ERRORS{N4} 0x9 48x19 0x69
-	DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION{N4} 1e9+6e6x29 6e6+6e6x69`
+	DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION{N4} 1e9+6e6x29 6e6+6e6x69
+
+	# Two hours of spend. The team web has no budget, and ml has moved to another department.
+	varve:team_spend{team="ml", department="old", period="1970-01", unit="EUR"} 10
+	varve:team_spend{team="ml", department="lab", period="1970-01", unit="EUR"} _x60 40
+	varve:team_budget{team="ml", department="lab", period="1970-01", unit="EUR"} _x60 200
+	varve:team_projected_spend{team="ml", department="lab", period="1970-01", unit="EUR"} _x60 250
+	varve:team_projection_error{team="ml", department="lab", period="1970-01", unit="EUR"} _x60 7
+	varve:team_spend{team="web", period="1970-01", unit="EUR"} _x60 5
+	varve:department_spend{department="lab", period="1970", unit="GPU-hours"} _x60 30
+	varve:department_budget{department="lab", period="1970", unit="GPU-hours"} _x60 1000`
 
 // The model takes the time 0 for "never", so the incidents begin later.
 const (
@@ -139,6 +149,11 @@ func TestPanelsOnIncidents(t *testing.T) {
 		{"a range has the earlier time that it books", workloads(), "Goodput", "workload", choices{"__range": "30m"},
 			rows{"hung": "0.98 0 - - - - - - - 0.98 -"}},
 		{"goodput of teams", capacity(), "Goodput by team", "team", nil, rows{"ml": "1.67 0.4 0.02 0.67 - - - - - 0.98 -"}},
+
+		// The columns are the projected share, budget, spent, remaining, projected and error.
+		{"a team's budget", capacity(), "Budgets of teams", "team", nil, rows{"ml": "125 200 40 160 250 7"}},
+		{"no projection", capacity(), "Budgets of departments", "department", nil, rows{"lab": "- 1000 30 970 - -"}},
+		{"spent shares", capacity(), "Share of the budget spent", "unit", nil, rows{"GPU-hours": "3 -", "EUR": "- 20"}},
 
 		{"SGLang's tokens", workloads(), "Generated tokens", "workload", nil, rows{"chat": "100"}},
 		{"a team's own server", workloads(), "Running requests", "workload", choices{"team": "web"}, rows{"chat": "12"}},

@@ -93,6 +93,9 @@ func checkQuery(t *testing.T, b *board, query, metrics string) {
 		}
 		require.Regexp(t, metrics, s.Name, query)
 		checkListed(t, s.Name)
+		if slices.Contains(gpu.SpendMetrics, s.Name) { // They sum all clusters.
+			return nil
+		}
 		for _, want := range b.matchers {
 			require.True(t, slices.ContainsFunc(s.LabelMatchers, func(m *labels.Matcher) bool {
 				return m.String() == want
