@@ -2,6 +2,7 @@ package e2e
 
 import (
 	"net"
+	"net/url"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -39,6 +40,10 @@ func TestDemo(t *testing.T) {
 		// The ledger books every second of each of the demo's 128 GPUs, so a full month averages 128.
 		const complete = `abs(sum(sum_over_time(varve:ledger_team_seconds[30d] offset 1h)) / (30 * 86400) - 128) < 0.2`
 		waitFor(t, "the ledger has a month", func() bool { return len(varve.instant(complete, time.Now())) == 1 })
+		waitFor(t, "one team overspends", func() bool {
+			budgets := varve.get("/api/v1/capacity", url.Values{"table": {"budgets"}}).Data
+			return regexp.MustCompile(`"1 (exceeded|at risk), 11 on track"`).Match(budgets)
+		})
 	}
 
 	dir := regexp.MustCompile(`are in (.+),\n`).FindStringSubmatch(varve.log.String())[1]

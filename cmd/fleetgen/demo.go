@@ -66,6 +66,10 @@ func (c *demoCommand) Run(ctx context.Context, stdout io.Writer) (err error) {
 		return err
 	}
 
+	if err := os.WriteFile(d.organizationFile(), demo.Organization(), 0o600); err != nil {
+		return err
+	}
+
 	debug.SetGCPercent(400) // The simulation allocates much and keeps little.
 	err = d.run(ctx)
 	if ctx.Err() != nil {
@@ -73,6 +77,8 @@ func (c *demoCommand) Run(ctx context.Context, stdout io.Writer) (err error) {
 	}
 	return err
 }
+
+func (d *demoRun) organizationFile() string { return filepath.Join(d.dir, "organization.yml") }
 
 func findVarve() (string, error) {
 	self, err := os.Executable()
@@ -133,6 +139,7 @@ The history is complete (after %.0f s). Now you can also find out:
 
   What did last week's failures cost, and which node should be drained?
   What does the team robotics owe for last month?
+  Which team overspends its budget? Projections appear in a few minutes, once no hour is provisional.
 
 Open Capacity, or run: %s capacity --range=last-week --url=%s
 `
@@ -174,7 +181,7 @@ func (d *demoRun) serve(ctx context.Context) error {
 
 	args := []string{
 		"--storage.path=" + d.dir, "--web.listen-address=" + d.Listen,
-		"--capacity.price=2.50", "--capacity.energy-price=0.12",
+		"--capacity.price=2.50", "--capacity.energy-price=0.12", "--capacity.organization-file=" + d.organizationFile(),
 		"--query.lookback-delta=" + demo.Lookback.String(),
 		"--rules.poll-interval=2s",
 		"--bucket-store.sync-interval=2s",
@@ -244,6 +251,10 @@ func (d *demoRun) writeHistory(ctx context.Context) error {
 	if err := demo.WriteAll(ctx, d.bucket, demoTenant, d.Past(), d.recordWithProgress); err != nil {
 		return err
 	}
+	// This comes first, because nothing is projected while the hours below are computed again.
+	if err := d.setBudgets(ctx); err != nil {
+		slog.Warn("failed to set the budgets", "err", err) // For example, further flags may require a token.
+	}
 	// The recent hours were recorded as if nothing had come before. As after an import, Varve must compute them again,
 	// or the first verdict would do so, and change bills that it has nothing to do with.
 	seam := d.Recent().From
@@ -255,6 +266,22 @@ func (d *demoRun) writeHistory(ctx context.Context) error {
 	}
 	fmt.Fprintf(d.out, demoComplete, time.Since(d.Start).Seconds(), d.varve, d.url)
 	return nil
+}
+
+// setBudgets adds budgets to the organization file, once Varve has found the history in its bucket.
+func (d *demoRun) setBudgets(ctx context.Context) error {
+	for attemptsLeft := 30; ; attemptsLeft-- {
+		if err := loop.Sleep(ctx, 3*time.Second); err != nil { // Longer than --bucket-store.sync-interval.
+			return err
+		}
+		file, err := d.OrganizationWithBudgets(ctx, d.url)
+		if err == nil {
+			return os.WriteFile(d.organizationFile(), file, 0o600)
+		}
+		if attemptsLeft == 0 {
+			return err
+		}
+	}
 }
 
 // recordWithProgress is model.Record, and shows how far into the period the stored results have advanced.
