@@ -1,6 +1,7 @@
 package org_test
 
 import (
+	"strings"
 	"testing"
 	"time"
 
@@ -69,7 +70,16 @@ func TestWrongFiles(t *testing.T) {
 		{"no date", "teams:\n- {team: a}", "line 2: from: want a date"},
 		{"wrong date", "teams:\n- {team: a, from: 01/02/2026}", "line 2: from: want a date"},
 		{"wrong tenant", flow + "tenant: a/b}", "line 2: tenant: "},
-		{"blank", block + "department:", "line 4: value is missing"},
+		{"blank", block + "department:", "line 4: department: value is missing"},
+		{"null", block + "department: ~", "line 4: department: value is missing"},
+		{"blank tenant", flow + `tenant: ""}`, "line 2: tenant: value is missing"},
+		{"blank list", flow + "}\ndepartments:", "line 3: want a list"},
+		{"comma in a name", flow + "department: Sales, EMEA}", `line 2: "EMEA" is not a key .* quote a name`},
+		{"comma after a currency", flow + "budget: $20,000, per: year}", `line 2: "000" is not a key .* without commas`},
+		{"no space after a colon", flow + "quota:8}", `line 2: "quota:8" is not a key .* space after each colon`},
+		{"long name", block + "department: " + strings.Repeat("x", 1025), "line 4: department: want at most 1024 bytes"},
+		{"huge", block + "budget: 1e308", `line 4: budget: want at most 1e\+15`},
+		{"negative zero", block + "quota: -0", "line 4: quota: want 0 or more"},
 		{"two departments", block + "department: [x, y]", "line 4: department: want a single value"},
 		{"invisible character", block + "department: x\u200by", "line 4: department: .* invisible"},
 		{"no period", flow + "budget: 1}", "line 2: per: a budget needs the period"},

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 	"time"
@@ -21,14 +22,20 @@ var (
 	departmentKeys = strings.Fields("department from tenant budget budget_gpu_hours per")
 )
 
+const (
+	// maxAmount is above any budget in any currency, and keeps sums and cents finite.
+	maxAmount = 1e15
+	// maxValueBytes keeps a name short enough to be the value of a label.
+	maxValueBytes = 1024
+)
+
 // Parse reads the format of docs/guides/budgets.md. Its dates are in the given location.
 func Parse(content []byte, location *time.Location) (*Chart, error) {
 	file, err := input.ParseYAML(content)
 	if err != nil {
 		return nil, err
 	}
-	// An empty tenant would apply an entry to all, and any other empty field would keep its earlier value.
-	if err := cmp.Or(file.CheckCommas(), file.CheckBlanks()); err != nil {
+	if err := file.CheckCommas(); err != nil {
 		return nil, err
 	}
 	if file.Root == nil {
@@ -58,9 +65,16 @@ func mappingOf(n *yaml.Node, keys []string) (values map[string]yaml.Node, _ erro
 		return nil, err
 	}
 	for i := 0; i < len(n.Content); i += 2 {
-		if key := n.Content[i]; !slices.Contains(keys, key.Value) {
-			return nil, fmt.Errorf("line %d: unknown key %q; %s", key.Line, key.Value, want)
+		key, value := n.Content[i], n.Content[i+1]
+		if slices.Contains(keys, key.Value) {
+			continue
 		}
+		// Between braces, YAML reads the EMEA of "Sales, EMEA" and all of "quota:8" as keys without a value.
+		if n.Style == yaml.FlowStyle && input.IsNull(value) {
+			return nil, fmt.Errorf("line %d: %q is not a key with a value; quote a name that has a comma, write numbers "+
+				"without commas, and put a space after each colon", key.Line, key.Value)
+		}
+		return nil, fmt.Errorf("line %d: unknown key %q; %s", key.Line, key.Value, want)
 	}
 	return values, nil
 }
@@ -124,9 +138,17 @@ func (f *fields) text(key string) string {
 	if !ok {
 		return ""
 	}
-	text, err := input.Name(cmp.Or(n.Alias, &n).Value)
-	if err == nil && text == "" {
+	value := cmp.Or(n.Alias, &n)
+	text, err := input.Name(value.Value)
+	switch {
+	case err != nil:
+	case value.Kind != yaml.ScalarNode:
 		err = errors.New("want a single value")
+	case text == "" || input.IsNull(value):
+		// An empty tenant would apply an entry to all, and any other empty field would keep its earlier value.
+		err = errors.New("value is missing")
+	case len(text) > maxValueBytes:
+		err = fmt.Errorf("want at most %d bytes, got %d", maxValueBytes, len(text))
 	}
 	f.check(key, err)
 	return text
@@ -169,15 +191,18 @@ func (f *fields) entry(nameKey string, location *time.Location) entry {
 	return e
 }
 
-// amount reads a number that is not negative, or none.
+// amount reads a number from 0 to maxAmount, or none.
 func (f *fields) amount(key string) (_ float64, isNumber bool) {
 	text := f.text(key)
 	if isNone(text) {
 		return 0, false
 	}
 	v, err := input.Number(text)
-	if v < 0 {
+	switch {
+	case math.Signbit(v): // Reports would print the sign of -0.
 		err = fmt.Errorf("want 0 or more, got %q", text)
+	case v > maxAmount:
+		err = fmt.Errorf("want at most %g, or none for no limit, got %q", maxAmount, text)
 	}
 	f.check(key, err)
 	return v, true
