@@ -131,12 +131,14 @@ func (c *capacityCmd) outputFormat() (string, error) {
 }
 
 func (c *capacityCmd) Run(e cli.Env) error {
-	if c.File == "" {
+	if c.File == "" || c.File == "-" {
 		return c.print(e)
 	}
 	path := strings.ReplaceAll(c.File, "{date}", e.Now().Format(time.DateOnly))
 	// The file is replaced, which must not happen to a link such as /dev/stdout.
-	if info, err := os.Lstat(path); err == nil && !info.Mode().IsRegular() {
+	previous, err := os.Lstat(path)
+	exists := err == nil
+	if exists && !previous.Mode().IsRegular() {
 		return fmt.Errorf("--output-file: %s is not a regular file", path)
 	}
 	var report bytes.Buffer
@@ -146,6 +148,9 @@ func (c *capacityCmd) Run(e cli.Env) error {
 	}
 	if err := disk.WriteFile(path, report.Bytes()); err != nil {
 		return fmt.Errorf("--output-file: %w", err)
+	}
+	if exists { // A private file of bills must stay private.
+		return os.Chmod(path, previous.Mode().Perm())
 	}
 	return nil
 }
