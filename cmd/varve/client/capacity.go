@@ -66,7 +66,7 @@ type runFlags struct {
 
 // purchaseFlags apply only to --table=purchase.
 type purchaseFlags struct {
-	Date          string   `placeholder:"DATE" help:"With --table=purchase, the date on which the GPUs are needed. Defaults to 90 days from now, or as far as the history allows."`
+	NeededOn      string   `placeholder:"DATE" help:"With --table=purchase, the date on which the GPUs are needed. Defaults to 90 days from now, or as far as the history allows."`
 	Share         string   `placeholder:"SHARE" help:"With --table=purchase, the share of hours that are to have no queue, from 50% to 100%. Defaults to 95%."`
 	PurchasePrice []string `sep:"none" placeholder:"[MODEL=]PRICE" help:"With --table=purchase, the price of buying one GPU, with models as in --price. Can be repeated. Without it, the plan has the cost of a year of GPU-hours."`
 }
@@ -80,7 +80,7 @@ func (*capacityCmd) Help() string {
 	varve capacity --range=last-month --timezone=Asia/Tokyo --price=H100=2.50 --price=1.20 --format=html > report.html
 	varve capacity --range=7d --team=robotics --sort=cost
 	varve capacity --range=7d --table=runs --user=ada --sort=goodput --order=asc --format=text
-	varve capacity --table=purchase --date=2027-06-01 --share=95% --purchase-price=H100=28000
+	varve capacity --table=purchase --needed-on=2027-06-01 --share=95% --purchase-price=H100=28000
 	varve capacity --range=2026-11 --table=focus > focus.csv`
 }
 
@@ -188,7 +188,7 @@ func (c *capacityCmd) print(e cli.Env) error {
 		"promql":       {strconv.FormatBool(c.PromQL)},
 		"width":        {strconv.Itoa(cmp.Or(c.Width, terminalWidth(e.Stdout)))},
 	}
-	params.Set("date", c.Purchase.Date)
+	params.Set("date", c.Purchase.NeededOn)
 	params.Set("share", c.Purchase.Share)
 	params["purchase_price"] = c.Purchase.PurchasePrice
 	if format == "csv" {
