@@ -224,3 +224,10 @@ func TestRestrictedCredentialLearnsNothingOfOtherTeams(t *testing.T) {
 		})
 	}
 }
+
+func TestBooleanParametersAreChecked(t *testing.T) {
+	c := newCompanyWithMove(t)
+	for _, path := range []string{"/?all=yes", "/?promql=yes", ClosePath + "?month=2026-03&force=yes"} {
+		require.Contains(t, c.post(path, http.StatusBadRequest), "must be true or false", path)
+	}
+}

@@ -108,11 +108,11 @@ func (h *Handler) admit(r *http.Request, serve func(*http.Request) (any, error))
 	if err := r.ParseForm(); err != nil {
 		return nil, series.Errorf(series.Invalid, "parse parameters: %w", err)
 	}
-	slot := h.gate.Request(fair.Reader(r.Context()))
-	defer slot.Release()
-	if err := slot.Wait(r.Context()); err != nil {
+	release, err := h.gate.Acquire(r.Context())
+	if err != nil {
 		return nil, err
 	}
+	defer release()
 	return serve(r)
 }
 
@@ -146,6 +146,10 @@ func (h *Handler) changeMonth(r *http.Request) (any, error) {
 	if start, err := time.Parse(billing.MonthFormat, month); err != nil || start.After(h.opts.Now()) {
 		return nil, series.Errorf(series.Invalid, "month must be a past one such as 2026-11, got %.80q", month)
 	}
+	force, err := httpapi.BoolParam(r.Form, "force", false)
+	if err != nil {
+		return nil, err
+	}
 	// Closing fixes the prices and departments in the statement, so they must be current. Reopening stores neither, and
 	// ignores the error.
 	if err := h.opts.Reload(); err != nil && r.URL.Path == ClosePath {
@@ -160,7 +164,7 @@ func (h *Handler) changeMonth(r *http.Request) (any, error) {
 	if r.URL.Path == ReopenPath {
 		change = req.Reopen
 	}
-	return change(ctx, h.opts.Bucket, h.opts.Query, r.Form.Get("force") == "true")
+	return change(ctx, h.opts.Bucket, h.opts.Query, force)
 }
 
 // render serves the endpoints that change nothing: suspects, runs, prices and reports.
@@ -197,6 +201,10 @@ func (h *Handler) render(r *http.Request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
+	showsQueries, err := httpapi.BoolParam(params, "promql", false)
+	if err != nil {
+		return nil, err
+	}
 	report, err := h.report(ctx, req)
 	if err != nil {
 		return nil, err
@@ -214,7 +222,7 @@ func (h *Handler) render(r *http.Request) (any, error) {
 		} else if req.isBrief {
 			write = report.writeBrief
 		}
-		err = write(&out, width, params.Get("promql") == "true")
+		err = write(&out, width, showsQueries)
 	case "html":
 		contentType = "text/html; charset=utf-8"
 		err = report.writeHTML(&out)

@@ -24,6 +24,7 @@ import (
 	"github.com/varvedb/varve/gpu/capacity/runs"
 	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/httpapi"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -145,8 +146,12 @@ func (r *Request) parseRows(params url.Values) (err error) {
 	if r.department != "" && r.Table != budgetsTable && r.Table != growthTable {
 		return errors.New("department applies only to the tables budgets and growth")
 	}
+	all, err := httpapi.BoolParam(params, "all", false)
+	if err != nil {
+		return err
+	}
 	// Whoever sorts, shortens or divides the tables wants to see them.
-	wantsTables := params.Get("all") == "true" || cmp.Or(order, params.Get("limit"), params.Get("period")) != ""
+	wantsTables := all || cmp.Or(order, params.Get("limit"), params.Get("period")) != ""
 	r.isBrief = format == "text" && r.Table == "" && !wantsTables
 	if format == "text" && (r.Table == "" || r.Table == runsTable) { // Any other table is complete in every format.
 		r.limit = textRows
