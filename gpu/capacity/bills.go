@@ -35,17 +35,18 @@ func (b builder) months() *Table {
 	return b.withPlacements(t, by, all)
 }
 
-// billByMonth makes the costs in a quarter's table of teams the sums of the monthly bills. Rounding the quarter's cost
-// only once could differ by a cent.
-func (b builder) billByMonth(teams *Table) {
-	cost := slices.IndexFunc(teams.Columns, func(c Column) bool { return c.ID == "cost" })
-	if b.LastMonth == "" || cost < 0 {
-		return
+// asBilled makes a measure of each team's cost add up rounded bills. Within one month, a team has a single bill, which
+// keeps its fractions of a cent in JSON, as in the table of months.
+func (b builder) asBilled(cost measure) measure {
+	if all := b.charges.All; len(all) > 0 && all[0].Month != all[len(all)-1].Month {
+		cost.value = b.billedBy("team")
 	}
-	bills := b.charges.BilledMonthlyBy("team")
-	for _, row := range teams.Rows {
-		row[cost] = tally.Cell(bills[row[0].(string)])
-	}
+	return cost
+}
+
+func (b builder) billedBy(by ...string) func(key string) float64 {
+	bills := b.charges.Debts.BilledBy(by...)
+	return func(key string) float64 { return bills[key] }
 }
 
 func (b builder) corrections() *Table {

@@ -108,21 +108,19 @@ func (t *Table) keyOf(row []any, columns []string) string {
 }
 
 // roundTogether rounds the cells of some rows so that they add up to their rounded sum. In FOCUS, the sum is first
-// divided among departments and cost centers, as billing.BilledBy divides it.
+// divided among departments and cost centers, as in billing.Debts.
 func (t *Table) roundTogether(cells []any, rows []int, fractions float64) {
-	var sum float64
 	partSums, partValues, partRows := map[string]float64{}, map[string][]float64{}, map[string][]int{}
 	for _, row := range rows {
 		if v, ok := cells[row].(float64); ok {
 			part := t.keyOf(t.Rows[row], focusPlacementColumns)
 			exact := v * fractions
-			sum += exact
 			partSums[part] += exact
 			partValues[part] = append(partValues[part], exact)
 			partRows[part] = append(partRows[part], row)
 		}
 	}
-	for part, total := range tally.DivideBill(sum, partSums) {
+	for part, total := range tally.DivideBill(partSums) {
 		for i, whole := range tally.Apportion(partValues[part], total) {
 			cells[partRows[part][i]] = whole / fractions
 		}

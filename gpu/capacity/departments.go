@@ -36,14 +36,7 @@ func (b builder) organizationTables() []*Table {
 // byPlacement is like the table of teams, for labels that only the charges have.
 func (b builder) byPlacement(id string, by ...string) *Table {
 	used := allocated(b.data.teams, by)
-	owed := billing.BilledBy(b.charges.Owed.Where("state", tally.ChargedStates...), by...)
-	if isQuarter := b.LastMonth != ""; isQuarter { // See billByMonth.
-		owed = b.charges.BilledMonthlyBy(by...)
-	}
-	cost := measure{
-		Column: Column{ID: "cost", Title: "Cost", Unit: unitCurrency},
-		value:  func(key string) float64 { return owed[key] },
-	}
+	cost := measure{Column: Column{ID: "cost", Title: "Cost", Unit: unitCurrency}, value: b.billedBy(by...)}
 	measures := slices.Concat(b.ifPriced(cost), b.allocation(ledger.TeamSeconds, by, used), b.correctionsOf(by...))
 	for i := range measures {
 		measures[i].Query = "" // The ledger has no departments.

@@ -6,6 +6,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"slices"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -194,12 +195,43 @@ func TestDepartmentsAddUpToTheCent(t *testing.T) {
 		c.rows(ofMarch+"focus", "x_Department BilledCost"))
 }
 
-func TestDepartmentsOfAQuarterAddUpMonthlyBills(t *testing.T) {
+func TestTotalsAddUpMonthlyBills(t *testing.T) {
 	c := newCompany(t, 0.334, withMove)
-	c.use(50, 51, "bees", "busy")
-	c.use(800, 801, "bees", "busy") // In May.
-	require.Equal(t, []string{"bees|0.66"}, c.rows("range=2026-Q2&table=teams", "team cost"))
-	require.Equal(t, []string{"research|0.66"}, c.rows("range=2026-Q2&table=departments", "department cost"))
+	for _, hour := range []int{50, 800} { // In April and May.
+		c.use(hour, hour+1, "bees", "busy")
+		c.use(hour, hour+1, "beas", "busy")
+		c.book(hour, hour+1, 1, "state=busy")
+	}
+	for _, params := range []string{"range=2026-Q2", "range=this-year", "start=2026-04-01&end=2026-06-01"} {
+		require.Equal(t, []string{"beas|0.66", "bees|0.66", "|0.66"}, c.rows(params+"&table=teams", "team cost"))
+		require.Equal(t, []string{"research|1.32", "|0.66"}, c.rows(params+"&table=departments", "department cost"))
+		require.Regexp(t, `Charged to teams +1.32 EUR\nUsed without a team +0.66 EUR`,
+			c.post("/?format=text&"+params, http.StatusOK))
+	}
+	require.Regexp(t, `Charged to teams +0.66 EUR`, c.post("/?format=text&range=2026-04", http.StatusOK))
+	require.Contains(t, c.post("/?"+ofApril+"teams", http.StatusOK), `["bees",0.334,`, "one bill is not rounded in JSON")
+	require.Contains(t, c.post(ClosePath+"?month=2026-04&force=true", http.StatusOK), "Teams are charged 0.66 EUR")
+}
+
+// In floating point, these sums are a little more or less than half a cent, depending on the order of their terms.
+func TestHalfACentIsRoundedUp(t *testing.T) {
+	for hours := 1; hours < 30; hours += 4 {
+		c := newCompany(t, 1.005, withMove)
+		c.use(15, 15+hours, "ants", "busy")
+		want := float64((1005*hours+5)/10) / 100
+		for table, column := range map[string]string{
+			"teams": "cost", "months": "cost", "departments": "cost", "focus": "BilledCost", "workloads": "cost",
+		} {
+			sum := 0.0
+			for _, cell := range c.rows(ofMarch+table, column) {
+				cost, err := strconv.ParseFloat(cell, 64)
+				require.NoError(t, err)
+				sum += cost
+			}
+			require.InDelta(t, want, sum, 1e-9, "%d hours in %s", hours, table)
+		}
+		require.Contains(t, c.post("/?format=text&"+ofMarch+"teams", http.StatusOK), fmt.Sprintf(" %.2f ", want))
+	}
 }
 
 func TestRestrictedCredentialLearnsNothingOfOtherTeams(t *testing.T) {

@@ -303,7 +303,11 @@ func TestLedgerMatchesSimulation(t *testing.T) {
 					got = series.Floats[0].F
 				}
 			}
-			require.InDelta(t, value, got, 1e-6, "%s in %v", c.Query, row)
+			tolerance := 1e-6
+			if c.ID == "teamCost" { // It adds up rounded bills.
+				tolerance = 0.005 * float64(len(report.records("months")))
+			}
+			require.InDelta(t, value, got, tolerance, "%s in %v", c.Query, row)
 		}
 		for _, f := range report.Summary {
 			if f.Query != "" && f.Value != nil {

@@ -384,17 +384,19 @@ func (b builder) fleetMeasures(by ...string) []measure {
 func (b builder) payers() []measure {
 	const metric = ledger.TeamSeconds
 	owed := b.charges.Owed
-	owned := slices.DeleteFunc(slices.Clone(owed), func(x tally.Amount) bool { return !x.Has("team") })
-	charge := func(id, title, matcher string, seconds tally.Amounts) measure {
-		m := b.cost(id, title, metric, nil, seconds.Groups(), tally.ChargedStates...)
-		m.Query = b.CostQuery(metric, nil, tally.InState(tally.ChargedStates...), matcher)
-		return m
+	charged := tally.InState(tally.ChargedStates...)
+	billed := b.charges.Debts.OfTeams().BilledBy()
+	ofTeams := measure{
+		Column: Column{ID: "teamCost", Title: "Charged to teams", Unit: unitCurrency},
+		value:  func(key string) float64 { return billed[key] },
 	}
-	return b.ifPriced(
-		charge("teamCost", "Charged to teams", `team!=""`, owned),
-		charge("unattributedCost", "Used without a team", `team=""`, owed.Where("team", "")),
-		b.cost("operatorCost", "Carried by the operator", metric, nil, owed.Groups(), operatorStates...),
-	)
+	ofTeams.Query = b.CostQuery(metric, nil, charged, `team!=""`)
+	// The key of the whole fleet is also that of the time without a team.
+	unattributed := b.cost("unattributedCost", "Used without a team", metric, nil, owed.Where("team", "").Groups(),
+		tally.ChargedStates...)
+	unattributed.Query = b.CostQuery(metric, nil, charged, `team=""`)
+	return b.ifPriced(ofTeams, b.asBilled(unattributed),
+		b.cost("operatorCost", "Carried by the operator", metric, nil, owed.Groups(), operatorStates...))
 }
 
 func keys(groups map[string]tally.Amounts) []string { return slices.Collect(maps.Keys(groups)) }
@@ -407,8 +409,11 @@ func keysOfEither(a, b map[string]tally.Amounts) []string {
 
 // owners returns a table of what teams, users or workloads cost and waste. Only the cost comes from owed.
 func (b builder) owners(id, metric string, by []string, used, owed map[string]tally.Amounts, more ...measure) *Table {
-	cost := b.ifPriced(b.cost("cost", "Cost", metric, by, owed, tally.ChargedStates...))
-	measures := slices.Concat(cost, b.allocation(metric, by, used), more)
+	cost := b.cost("cost", "Cost", metric, by, owed, tally.ChargedStates...)
+	if metric == ledger.TeamSeconds { // Only teams get bills.
+		cost = b.asBilled(cost)
+	}
+	measures := slices.Concat(b.ifPriced(cost), b.allocation(metric, by, used), more)
 	return table(id, titleOf(id), by, keysOfEither(used, owed), measures, b.order(b.data, metric, by, used))
 }
 
@@ -421,7 +426,6 @@ func (b builder) teams() *Table {
 	more := slices.Concat(b.efficiency(b.teamUsage, teamUsage, by...), b.energyMeasures(by), b.correctionsOf(by...))
 	owed := allocated(b.charges.Owed, by)
 	t := b.owners("teams", ledger.TeamSeconds, by, allocated(b.data.teams, by), owed, more...)
-	b.billByMonth(t)
 	t.Note = "Teams pay for busy, idle and stalled time, and waste the last two. The operator carries blocked time."
 	if slices.ContainsFunc(t.Rows, func(row []any) bool { return row[0] == "" }) {
 		t.Note += " The row without a team has the time that no exporter attributes to one, and the energy of free GPUs."

@@ -52,12 +52,11 @@ func (bk *Book) ClosedSince(ctx context.Context, bkt objstore.Bucket, since time
 }
 
 func (bk *Book) totalsOf(s *statement) Totals {
-	var charged tally.Amounts
+	var all Charge
 	reader := bk.newLineReader(nil)
 	for _, day := range slices.Concat(s.Days, s.Corrections) {
-		charged = append(charged, reader.visible(day.Lines).Where("state", tally.ChargedStates...)...)
+		all.Seconds = append(all.Seconds, reader.visible(day.Lines)...)
 	}
-	byTeam := BilledBy(charged, "team")
-	delete(byTeam, "")
+	byTeam := debtsOf([]*Charge{&all}).OfTeams().BilledBy("team")
 	return Totals{Span: s.Span, Month: s.Month, Number: s.Number, Currency: s.Currency, ByTeam: byTeam}
 }

@@ -32,12 +32,6 @@ type Charge struct {
 	placements placements
 }
 
-// Placement returns where a team belonged during the charge.
-func (c *Charge) Placement(team string) (department, costCenter string) {
-	p := c.placements[team]
-	return p.Department, p.CostCenter
-}
-
 // bill is the month in which a charge is billed.
 type bill struct {
 	Month  string
@@ -48,27 +42,13 @@ type bill struct {
 // Charges holds what is billed in a range, and what was used in it. The two differ by billing corrections.
 type Charges struct {
 	All      []*Charge     // By month, and then by time.
+	Debts    Debts         // What teams owe for All.
 	Owed     tally.Amounts // The seconds of all charges. Only what is owed may be computed from them.
 	Used     tally.Amounts // The range's own seconds, as they are known now.
 	Warnings []string      // The warnings of the queries.
 
 	lostDays []billedDay     // The days of closed months that cannot be corrected.
 	unlisted map[string]bool // The teams that the organization file lacks on any of their days.
-}
-
-// BilledMonthlyBy is like BilledBy for all charges, but rounds the bills of each month.
-func (d *Charges) BilledMonthlyBy(by ...string) map[string]float64 {
-	months := map[string]tally.Amounts{}
-	for _, c := range d.All {
-		months[c.Month] = append(months[c.Month], c.Seconds.Where("state", tally.ChargedStates...)...)
-	}
-	sums := map[string]float64{}
-	for _, seconds := range months {
-		for key, bill := range BilledBy(seconds, by...) {
-			sums[key] = math.Round(100*(sums[key]+bill)) / 100
-		}
-	}
-	return sums
 }
 
 // ReadCharges returns the charges of the range. With daily set, none is longer than a day. Whole days of closed months
@@ -96,8 +76,8 @@ func (bk *Book) ReadCharges(ctx context.Context, query rules.QueryFunc, daily bo
 	return d, nil
 }
 
-// ReadOwed is the part of ReadCharges that is cheap enough for a year of days. It sets only All and Warnings, and
-// adds no labels.
+// ReadOwed is the part of ReadCharges that is cheap enough for a year of days. It sets only All, Debts and Warnings,
+// and adds no labels.
 func (bk *Book) ReadOwed(ctx context.Context, query rules.QueryFunc, daily bool) (_ *Charges, err error) {
 	d := &Charges{unlisted: map[string]bool{}}
 	var billed []tally.Span
@@ -139,6 +119,7 @@ func (bk *Book) ReadOwed(ctx context.Context, query rules.QueryFunc, daily bool)
 	slices.SortStableFunc(d.All, func(a, b *Charge) int {
 		return cmp.Or(strings.Compare(a.Month, b.Month), a.Start.Compare(b.Start))
 	})
+	d.Debts = debtsOf(d.All)
 	return d, nil
 }
 

@@ -104,26 +104,6 @@ func (all placements) place(seconds tally.Amounts, unlisted map[string]bool) {
 	}
 }
 
-// BilledBy returns what is owed for some charged seconds, by any of the labels team, department and cost_center. Each
-// team's bill is rounded to cents and then divided among its placements, so that every grouping has the same total.
-func BilledBy(seconds tally.Amounts, by ...string) map[string]float64 {
-	sums := map[string]float64{} // In cents, which add up exactly.
-	for _, ofTeam := range seconds.Groups("team") {
-		parts := ofTeam.Groups(DepartmentLabel, CostCenterLabel)
-		exact := map[string]float64{}
-		for key, part := range parts {
-			exact[key] = 100 * part.Cost()
-		}
-		for key, cents := range tally.DivideBill(100*ofTeam.Cost(), exact) {
-			sums[parts[key][0].Key(by...)] += cents
-		}
-	}
-	for key := range sums {
-		sums[key] /= 100
-	}
-	return sums
-}
-
 // OrganizationNotes names the teams that the organization file lacks, and the file's names that match nothing, which
 // are often misspelled.
 func (bk *Book) OrganizationNotes(charges *Charges) []string {

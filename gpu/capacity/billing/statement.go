@@ -323,10 +323,13 @@ func (bk Book) review(s *statement) []string {
 		seconds = append(seconds, ofDay...)
 	}
 	bk.products = productsOf(seconds)
-	lacksTeam := func(x tally.Amount) bool { return !x.Has("team") }
-	charged := slices.DeleteFunc(seconds.Where("state", tally.ChargedStates...), lacksTeam)
+	debts := debtsOf([]*Charge{{Seconds: seconds}}).OfTeams()
+	hours := 0.0
+	for _, d := range debts {
+		hours += d.Hours
+	}
 	total := fmt.Sprintf("Teams are charged %s %s for %.2f GPU-hours.",
-		tally.FormatMoney(charged.Cost()), s.Currency, charged.Sum()/3600)
+		tally.FormatMoney(debts.BilledBy()[""]), s.Currency, hours)
 	return slices.Concat(DescribeDifferences(s.Checks), s.unowned, s.describeUnchecked(), bk.PriceNotes(seconds),
 		describeUnlisted(unlisted), []string{total})
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"math"
 
+	"github.com/varvedb/varve/gpu/capacity/billing"
 	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/pkg/rules"
 )
@@ -15,18 +16,18 @@ func (r *records) visibility(ctx context.Context, query rules.QueryFunc) (func(t
 		if err != nil {
 			return nil, err
 		}
-		teams, _ := debtsOf(owed.All)
+		teams, _ := byAccount(owed.Debts)
 		return volumes(teams), nil
 	})
 }
 
 // volumes returns the GPU-seconds of each team's debts. Refunds count as positive, so that they cannot cancel out other
 // time.
-func volumes(teams map[string]debts) map[string]float64 {
+func volumes(teams map[string]billing.Debts) map[string]float64 {
 	seconds := map[string]float64{}
 	for team, ds := range teams {
 		for _, d := range ds {
-			seconds[team] += 3600 * math.Abs(d.hours)
+			seconds[team] += 3600 * math.Abs(d.Hours)
 		}
 	}
 	return seconds

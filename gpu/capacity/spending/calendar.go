@@ -48,13 +48,9 @@ func newCalendar(end, now time.Time) calendar {
 
 // earliest returns the start of the history, or of the longest of some current periods if that is earlier.
 func (c calendar) earliest(periods []string) time.Time {
-	all := c.past[0] // The history is longer than two months, so it includes the last one.
+	all := c.past[0] // The history includes the current month.
 	for _, period := range periods {
 		all = all.Union(tally.PeriodOf(c.last, period))
 	}
 	return all.Start
-}
-
-func (c calendar) previousMonth() tally.Span {
-	return tally.MonthOf(tally.MonthOf(c.last).Start.Add(-time.Hour))
 }

@@ -22,8 +22,7 @@ type records struct {
 	book *billing.Book
 	calendar
 
-	charges            []*billing.Charge
-	teams, departments map[string]debts
+	teams, departments map[string]billing.Debts
 	usage              map[string]map[billing.Product]*usage // By team.
 	// recorded has the seconds of each day that the ledger covers.
 	recorded tally.Timeline
@@ -48,9 +47,8 @@ func (r *records) read(ctx context.Context, query rules.QueryFunc) error {
 	if err != nil {
 		return err
 	}
-	r.charges = owed.All
-	r.teams, r.departments = debtsOf(r.charges)
-	r.addUsage()
+	r.teams, r.departments = byAccount(owed.Debts)
+	r.addUsage(owed.All)
 
 	var lastDay, lastDayRecorded tally.Amounts
 	rd := tally.NewReader(ctx, query, owed.Warnings...)
@@ -92,9 +90,9 @@ func (r *records) isWhole(day tally.Span, recorded tally.Amounts) bool {
 }
 
 // addUsage adds up the charges of the history. A billing correction counts on the day that it corrects.
-func (r *records) addUsage() {
+func (r *records) addUsage(charges []*billing.Charge) {
 	r.usage = map[string]map[billing.Product]*usage{}
-	for _, c := range r.charges {
+	for _, c := range charges {
 		day := slices.IndexFunc(r.past, func(day tally.Span) bool { return day.Has(c.Start) })
 		if day < 0 {
 			continue

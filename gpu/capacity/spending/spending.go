@@ -85,8 +85,8 @@ func periodsOf(chart *org.Chart, at time.Time) (periods []string) {
 
 // Read returns the accounts as of book.End, which must be a whole hour in the time zone of the budgets. A period that
 // ends at that time is reported whole. There is an account for each team and department that is in the organization
-// file, or that owes anything for this month or the last. With book.Team set, or under a restriction of ctx, there are
-// no departments. Read ignores book.Start and book.Cluster, and loads the statements itself.
+// file, or that owes anything for this month. With book.Team set, or under a restriction of ctx, there are no
+// departments. Read ignores book.Start and book.Cluster, and loads the statements itself.
 func Read(ctx context.Context, bkt objstore.Bucket, query rules.QueryFunc, book billing.Book) (*Overview, error) {
 	cal := newCalendar(book.End, book.Now)
 	book.Cluster, book.Month, book.LastMonth, book.PerGPU = "", "", "", false
@@ -137,10 +137,9 @@ func (r *records) departmentNames() []string {
 	return slices.Compact(slices.Sorted(slices.Values(names)))
 }
 
-// debtors returns the names that have been charged since the start of the last month.
-func (r *records) debtors(all map[string]debts) []string {
-	since := r.previousMonth().Union(tally.MonthOf(r.last))
-	owesNothing := func(name string) bool { return len(all[name].billedIn(since)) == 0 }
+// debtors returns the names that have been charged in this month.
+func (r *records) debtors(all map[string]billing.Debts) []string {
+	owesNothing := func(name string) bool { return len(billedIn(all[name], tally.MonthOf(r.last))) == 0 }
 	return slices.DeleteFunc(slices.Collect(maps.Keys(all)), owesNothing)
 }
 
@@ -167,18 +166,17 @@ func Members(chart *org.Chart, department string, at time.Time) (names []string)
 }
 
 // complete computes the figures of an account. members returns the teams whose time it pays for on a day.
-func (r *records) complete(a Account, owed debts, members func(time.Time) []string) Account {
+func (r *records) complete(a Account, owed billing.Debts, members func(time.Time) []string) Account {
 	a.Period = tally.MonthOf(r.last)
 	if a.HasBudget() {
 		a.Period = tally.PeriodOf(r.last, a.Budget.Period)
 	}
-	for _, d := range owed.billedIn(a.Period) {
-		a.Spent += d.in(a.Budget)
-		a.track(a.Spent, d.day())
+	for _, d := range billedIn(owed, a.Period) {
+		a.Spent += amountOf(d, a.Budget)
+		a.track(a.Spent, dayOf(d))
 	}
-	// Bills are whole cents, which floating point does not add up exactly.
 	if !a.Budget.InGPUHours {
-		a.Spent = math.Round(100*a.Spent) / 100
+		a.Spent = tally.RoundMoney(a.Spent) // Floating point does not add up cents exactly.
 	}
 
 	current := r.useOf(members(r.last), a.Budget, r.last)

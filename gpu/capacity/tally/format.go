@@ -9,8 +9,8 @@ import (
 // TimeFormat is the layout of times in text for people.
 const TimeFormat = "2006-01-02 15:04"
 
-// FormatMoney rounds an amount to two decimals, as in 1,234.50. web/src/lib/format.ts does the same.
-func FormatMoney(v float64) string { return FormatPrice(math.Round(100*v) / 100) }
+// FormatMoney rounds an amount to two decimals, as in 1,234.50.
+func FormatMoney(v float64) string { return FormatPrice(RoundMoney(v)) }
 
 // FormatPrice is like FormatMoney, but keeps further decimals, as in 0.085 per kWh.
 func FormatPrice(v float64) string {

@@ -27,16 +27,29 @@ func Apportion(values []float64, total float64) []float64 {
 	return rounded
 }
 
-// DivideBill rounds a bill in cents, and apportions it among its parts. If the bill is NaN, so is every part.
-func DivideBill(bill float64, parts map[string]float64) map[string]float64 {
+// denoise removes the errors of floating point from some cents. Reports add up the same time in different orders, which
+// must not decide how half a cent is rounded, nor which part of a bill gets the odd cent.
+func denoise(cents float64) float64 { return math.Round(cents*1e4) / 1e4 }
+
+// RoundMoney rounds an amount to cents, and half a cent away from zero. web/src/lib/format.ts does the same.
+func RoundMoney(v float64) float64 { return wholeCents(100*v) / 100 }
+
+func wholeCents(cents float64) float64 {
+	return math.Round(denoise(cents)) + 0 // The addition turns -0 into 0.
+}
+
+// DivideBill rounds the sum of some cents as RoundMoney does, and apportions it among them. If any part is NaN, so are
+// all.
+func DivideBill(parts map[string]float64) map[string]float64 {
 	keys := slices.Sorted(maps.Keys(parts))
 	values := make([]float64, len(keys))
+	bill := 0.0
 	for i, key := range keys {
-		// Tables add up a part in different orders. The resulting errors must not decide which part gets the odd cent.
-		values[i] = math.Round(parts[key]*1e4) / 1e4
+		values[i] = denoise(parts[key])
+		bill += parts[key]
 	}
 	divided := map[string]float64{}
-	for i, cents := range Apportion(values, math.Round(bill)) {
+	for i, cents := range Apportion(values, wholeCents(bill)) {
 		if math.IsNaN(bill) {
 			cents = bill
 		}

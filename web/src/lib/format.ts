@@ -42,9 +42,9 @@ const formats = {
   },
   compact: (v: number) => scaled(v, 1000, si),
   signed: (v: number) => (v > 0 ? "+" : "") + plain(v),
-  /** Two decimals, rounded as in gpu/capacity/tally/format.go. */
+  /** Two decimals, rounded as in gpu/capacity/tally/round.go. */
   money: (v: number) => {
-    const cents = Math.sign(v) * Math.round(100 * Math.abs(v));
+    const cents = Math.sign(v) * Math.round(Math.round(1e6 * Math.abs(v)) / 1e4);
     return price(cents / 100 || 0); // Avoids "-0.00".
   },
   price,
