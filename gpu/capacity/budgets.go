@@ -41,9 +41,13 @@ func (h *Handler) budgetBook(req Request) (billing.Book, error) {
 	if err != nil {
 		return book, err
 	}
-	book.Now = book.Now.In(location)
-	book.End = tally.HourEnd(book.End.In(location))
-	return book, nil
+	// In another zone, the end of March would be some hours into April, or short of it.
+	local := Request{Book: book}
+	local.Now = book.Now.In(location)
+	if err := local.parseRange(req.params); err != nil {
+		return book, series.Errorf(series.Invalid, "budgets are in the time zone %s: %w", location, err)
+	}
+	return local.Book, nil
 }
 
 // checkDepartment returns an error if the request names a department that it cannot see, or that does not exist.

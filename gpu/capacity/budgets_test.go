@@ -374,6 +374,27 @@ departments: [{from: 2026-01-01, department: d, budget: 6, per: quarter}]`)
 	assert.Equal(t, []string{"|6|on track", "a|3|on track", "b|3|on track"}, s.rows("budgets", "", "team spent status"))
 }
 
+func TestBudgetsOfAMonthIgnoreTheRequestsZone(t *testing.T) {
+	s := newBudgetSite(t, "Asia/Kolkata", flatPrice, oneBudget)
+	s.run("01-01", "03-16")
+	s.hold("01-01", "03-16", always(1), teamA)
+	for _, zone := range []string{"UTC", "America/Los_Angeles", "Asia/Tokyo"} {
+		for _, params := range []string{"range=2026-02", "range=last-month", "end=2026-03-01"} {
+			params += "&team=a&timezone=" + zone
+			assert.Equal(t, []string{"2026-02|1344"}, s.rows("budgets", params, "period spent"), params)
+			assert.Equal(t, "1 exceeded", s.read(params).finding(budgetsTable).Answer, params)
+		}
+	}
+}
+
+func TestBudgetsSayThatTheCurrencyHasChanged(t *testing.T) {
+	s := newBudgetQuarter(t, "UTC")
+	s.settings.Currency = "CHF"
+	assert.Equal(t, []string{"unknown|"}, s.rows("budgets", "team=a", "status spent"))
+	assert.Contains(t, strings.Join(s.read("table=budgets&team=a").Notes, " "), "2026-01 was closed in EUR")
+	assert.Empty(t, s.read("table=budgets&team=b").Notes, "the budget for March is not affected")
+}
+
 func TestUsualDay(t *testing.T) {
 	s := newBudgetSite(t, "UTC", flatPrice+"\n- {from: 2026-03-16, model: H100, price: 10}", oneBudget)
 	s.run("01-01", "03-17")

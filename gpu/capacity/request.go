@@ -47,6 +47,7 @@ type Request struct {
 	Period string // day, week, month or quarter.
 	Table  string // The ID of the only table to build, or empty for the usual ones.
 
+	params      url.Values // As they were sent.
 	energyPrice float64
 	operator    string
 	byCost      bool // Sort teams, users and workloads by their cost instead of their waste.
@@ -92,7 +93,10 @@ func ParseRequest(params url.Values, defaults Settings, now time.Time) (r Reques
 		IsEstimate:   params.Has("price"),
 		Organization: defaults.Organization,
 	}
-	r = Request{Book: book, Table: params.Get("table"), energyPrice: defaults.EnergyPrice, operator: defaults.Operator}
+	r = Request{
+		Book: book, Table: params.Get("table"), params: params,
+		energyPrice: defaults.EnergyPrice, operator: defaults.Operator,
+	}
 	if err := r.parseRange(params); err != nil {
 		return r, err
 	}

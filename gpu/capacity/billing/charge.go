@@ -282,16 +282,10 @@ func (bk *Book) StatementNotes(charges *Charges) (notes []string) {
 	if bk.hidesStatements() {
 		notes = append(notes, "Statements are by team, and this credential cannot read them. These figures are not the bill.")
 	}
+	notes = append(notes, bk.CurrencyNotes(bk.Span())...)
 	for _, s := range bk.statements {
-		if !s.Overlaps(bk.Span()) {
-			continue
-		}
-		if s.Currency != bk.Currency {
-			notes = append(notes, fmt.Sprintf("%s was closed in %s, so it has no costs or billing corrections in %s.",
-				s.Month, s.Currency, bk.Currency))
-		}
 		switch {
-		case len(s.Notes) == 0:
+		case len(s.Notes) == 0 || !s.Overlaps(bk.Span()):
 		case bk.Restriction != "": // Warnings can name other teams' series.
 			notes = append(notes, fmt.Sprintf("When %s was closed, the ledger was incomplete.", s.Month))
 		default:
@@ -299,6 +293,17 @@ func (bk *Book) StatementNotes(charges *Charges) (notes []string) {
 		}
 	}
 	return append(notes, describeLoss("there are no billing corrections for", charges.lostDays)...)
+}
+
+// CurrencyNotes name the months in a span that were closed in another currency.
+func (bk *Book) CurrencyNotes(of tally.Span) (notes []string) {
+	for _, s := range bk.statements {
+		if s.Overlaps(of) && s.Currency != bk.Currency {
+			notes = append(notes, fmt.Sprintf("%s was closed in %s, so it has no costs or billing corrections in %s.",
+				s.Month, s.Currency, bk.Currency))
+		}
+	}
+	return notes
 }
 
 // describeLoss returns a note on the effect of an incomplete ledger, unless there are no such days.

@@ -254,7 +254,7 @@ func (r *records) notes(accounts []Account) []string {
 	for _, a := range accounts {
 		covered = covered.Union(tally.Span{Start: a.Period.Start, End: r.asOf})
 	}
-	notes := tally.DescribeOmissions(r.book.Omissions, covered)
+	notes := append(r.book.CurrencyNotes(covered), tally.DescribeOmissions(r.book.Omissions, covered)...)
 	missing := covered.Length() - time.Duration(r.recorded.Within(covered.Start, covered.End).Sum())*time.Second
 	if missing >= time.Hour {
 		notes = append(notes, fmt.Sprintf("The ledger has no entries for %.0f hours since %s. Unless they are in a "+
