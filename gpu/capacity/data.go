@@ -102,9 +102,7 @@ func (r *Request) read(ctx context.Context, query rules.QueryFunc) (*data, error
 
 	daily := func(expr func(time.Duration) string) tally.Timeline {
 		t := tally.Timeline{}
-		for _, steps := range r.intervals() {
-			rd.StartTimeline(t, expr(time.Duration(steps.Interval)*time.Millisecond), steps)
-		}
+		rd.StartSpans(t, r.intervals(), expr)
 		return t
 	}
 	sums := func(metric string, by ...string) tally.Timeline {
@@ -159,8 +157,8 @@ func (r *Request) readWorkloads(rd *tally.Reader, d *data) error {
 	return r.ReadPriced(rd, &d.workloads, metric, by, append(named, allocated)...)
 }
 
-// intervals divides WithHistory at local midnights, and at the range's own ends. Each step is the end of an interval.
-func (r *Request) intervals() []rules.Steps {
+// intervals divides WithHistory at local midnights, and at the range's own ends.
+func (r *Request) intervals() []tally.Span {
 	all := r.WithHistory()
-	return tally.StepsOf(all.Split(append(all.Starts("day"), r.Start, r.End)))
+	return all.Split(append(all.Starts("day"), r.Start, r.End))
 }

@@ -70,14 +70,6 @@ func (b builder) withPlacements(t *Table, by []string, groups map[string]tally.A
 	return t
 }
 
-// withPlacementsOfTeams gives each row the placements that its team had in the range.
-func (b builder) withPlacementsOfTeams(t *Table) *Table {
-	if !b.IsOrganized() {
-		return t
-	}
-	return b.withPlacements(t, []string{"team"}, b.data.teams.Groups("team"))
-}
-
 // listPlacements returns the values of a label in the order in which the amounts have them. A team that has
 // moved has several, of which one may be "none".
 func listPlacements(seconds tally.Amounts, label string) string {

@@ -115,7 +115,7 @@ func TestDepartments(t *testing.T) {
 			c.rows(ofMarch+"departments", "department cost busy idle"))
 		require.Equal(t, []string{"products|0047|ants|10", "research|0047|ants|6", "research|hive|bees|20", "||cats|2"},
 			c.rows(ofMarch+"chargeback", "department cost_center team cost"))
-		for _, table := range []string{"teams", "months", "users", "workloads"} {
+		for _, table := range []string{"teams", "months"} {
 			require.Equal(t, []string{"ants|16|research, products|0047", "bees|20|research|hive", "cats|2||"},
 				c.rows(ofMarch+table, "team cost department cost_center"), table)
 		}

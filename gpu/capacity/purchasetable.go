@@ -3,7 +3,6 @@ package capacity
 import (
 	"math"
 	"slices"
-	"time"
 
 	"github.com/varvedb/varve/gpu/capacity/purchase"
 	"github.com/varvedb/varve/gpu/capacity/tally"
@@ -16,12 +15,10 @@ func (r Request) reportOfPlan(plan *purchase.Plan) *Report {
 	r.Start, r.End = plan.History.Start, plan.History.End
 	t := tableOfPlan(plan)
 	t.IsEstimate = r.IsEstimate
-	return &Report{
-		Start: r.Start, End: r.End, Timezone: r.Start.Location().String(), Period: r.Period, Currency: r.Currency,
-		AsOf: r.AsOf.Truncate(time.Second), ProvisionalFrom: r.FirstProvisional(r.Start, r.End), IsEstimate: r.IsEstimate,
-		Findings: []Finding{}, Summary: []Figure{}, Forecasts: []Forecast{}, Tables: []*Table{t}, Purchase: plan,
-		Notes: append([]string{}, slices.Concat(r.DescribeEstimate(), plan.Notes)...),
-	}
+	report := r.emptyReport(r.Span(), r.AsOf, append(r.DescribeEstimate(), plan.Notes...))
+	report.ProvisionalFrom = r.FirstProvisional(r.Start, r.End)
+	report.Tables, report.Purchase = []*Table{t}, plan
+	return report
 }
 
 func tableOfPlan(plan *purchase.Plan) *Table {

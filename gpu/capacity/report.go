@@ -436,7 +436,7 @@ func (b builder) teams() *Table {
 func (b builder) users() *Table {
 	by := []string{"team", "user"}
 	used := allocated(b.data.users, by)
-	return b.withPlacementsOfTeams(b.owners("users", ledger.WorkloadSeconds, by, used, used))
+	return b.owners("users", ledger.WorkloadSeconds, by, used, used)
 }
 
 func (b builder) workloads() *Table {
@@ -445,7 +445,7 @@ func (b builder) workloads() *Table {
 	t := b.owners("workloads", ledger.WorkloadSeconds, byWorkload, used, used, efficiency...)
 	// Only the top workloads may have been read, so their number comes from a separate query.
 	t.TotalRows = int(b.workloadCount.Sum())
-	return b.withPlacementsOfTeams(t)
+	return t
 }
 
 func (b builder) clusters() *Table {

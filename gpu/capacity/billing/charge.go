@@ -103,9 +103,7 @@ func (bk *Book) ReadOwed(ctx context.Context, query rules.QueryFunc, daily bool)
 	seconds := tally.Timeline{}
 	rd := tally.NewReader(ctx, query)
 	by := strings.Fields("cluster team model state ownership")
-	for _, steps := range tally.StepsOf(unbilled) {
-		rd.StartTimeline(seconds, bk.SumOver(ledger.TeamSeconds, time.Duration(steps.Interval)*time.Millisecond, by), steps)
-	}
+	rd.StartSpans(seconds, unbilled, func(d time.Duration) string { return bk.SumOver(ledger.TeamSeconds, d, by) })
 	if d.Warnings, err = rd.Wait(); err != nil {
 		return nil, err
 	}

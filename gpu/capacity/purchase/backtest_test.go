@@ -75,7 +75,7 @@ func (s score) String() string {
 
 func daysOf(hours []float64, perDay int) (days []trend.Day) {
 	for day := range slices.Chunk(hours, perDay) {
-		days = append(days, trend.Day{Index: len(days), Demand: mean(day), Hours: day})
+		days = append(days, trend.Day{Index: len(days), Demand: trend.Mean(day), Hours: day})
 	}
 	return days
 }

@@ -49,7 +49,7 @@ func estimatePeak(days []trend.Day, horizon int, share float64) estimate {
 	}
 
 	flat, sloped := predictions(days, days[len(days)-1].Index+horizon, share)
-	if mean(trendErrors) < maxErrorOfTrend*mean(flatErrors) {
+	if trend.Mean(trendErrors) < maxErrorOfTrend*trend.Mean(flatErrors) {
 		return newEstimate(methodTrend, sloped, trendErrors)
 	}
 	return newEstimate(methodLastMonth, flat, flatErrors)
@@ -57,7 +57,7 @@ func estimatePeak(days []trend.Day, horizon int, share float64) estimate {
 
 func newEstimate(method string, peak float64, errors []float64) estimate {
 	return estimate{
-		peak: peak, margin: slices.Max(errors), method: method, meanError: mean(errors), trials: len(errors),
+		peak: peak, margin: slices.Max(errors), method: method, meanError: trend.Mean(errors), trials: len(errors),
 	}
 }
 
@@ -87,10 +87,3 @@ func quantile(values []float64, share float64) float64 {
 
 // roundUp is like math.Ceil, but ignores the error of floating point, so that 8.0000001 GPUs are not 9.
 func roundUp(v float64) float64 { return math.Ceil(math.Round(v*1e6) / 1e6) }
-
-func mean(values []float64) (m float64) {
-	for _, v := range values {
-		m += v
-	}
-	return m / float64(len(values))
-}

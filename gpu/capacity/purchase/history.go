@@ -132,7 +132,7 @@ func demandOf(days []day, ofHour func(hour) float64) (demand []trend.Day) {
 		for _, h := range d.hours {
 			hours = append(hours, ofHour(h))
 		}
-		demand = append(demand, trend.Day{Index: d.index, Demand: mean(hours), Hours: hours})
+		demand = append(demand, trend.Day{Index: d.index, Demand: trend.Mean(hours), Hours: hours})
 	}
 	return demand
 }

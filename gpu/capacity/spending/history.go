@@ -3,6 +3,8 @@ package spending
 import (
 	"math"
 	"slices"
+
+	"github.com/varvedb/varve/gpu/capacity/trend"
 )
 
 // Method describes the projection for the readers of a report.
@@ -76,14 +78,14 @@ func (h history) pastError(days float64) float64 {
 				differences = append(differences, week[i%daysPerWeek]-actual)
 			}
 		}
-		if daily := mean(differences); !math.IsNaN(daily) {
+		if daily := trend.Mean(differences); !math.IsNaN(daily) {
 			dailyErrors = append(dailyErrors, math.Abs(daily))
 		}
 	}
 	if len(dailyErrors) < minTests {
 		return math.NaN()
 	}
-	return days * mean(dailyErrors)
+	return days * trend.Mean(dailyErrors)
 }
 
 // usualDay returns the highest of the weekdays' medians, so that no weekly pattern makes a day unusual. It is NaN for
@@ -108,13 +110,4 @@ func (h history) usualDay() float64 {
 		return math.NaN()
 	}
 	return usual
-}
-
-// mean returns NaN for no values.
-func mean(values []float64) float64 {
-	sum := 0.0
-	for _, v := range values {
-		sum += v
-	}
-	return sum / float64(len(values))
 }

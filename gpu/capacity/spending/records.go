@@ -63,13 +63,11 @@ func (r *records) read(ctx context.Context, query rules.QueryFunc) error {
 
 	// The length of the recorded steps belongs to no team, so a team's credential could not read it.
 	rd = tally.NewReader(tenant.Unrestrict(ctx), query)
-	rd.StartInstant(&lastDayRecorded, r.book.SumOver(ledger.RecordedSeconds, 24*time.Hour, nil), r.book.End)
+	recorded := func(d time.Duration) string { return r.book.SumOver(ledger.RecordedSeconds, d, nil) }
+	rd.StartInstant(&lastDayRecorded, recorded(24*time.Hour), r.book.End)
 	r.recorded = tally.Timeline{}
 	all := r.book.Span()
-	for _, steps := range tally.StepsOf(all.Split(all.Starts("day"))) {
-		length := time.Duration(steps.Interval) * time.Millisecond
-		rd.StartTimeline(r.recorded, r.book.SumOver(ledger.RecordedSeconds, length, nil), steps)
-	}
+	rd.StartSpans(r.recorded, all.Split(all.Starts("day")), recorded)
 	if _, err := rd.Wait(); err != nil { // After a warning, days count as unknown.
 		return err
 	}

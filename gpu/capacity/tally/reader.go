@@ -80,6 +80,13 @@ func (rd *Reader) StartTimeline(dst Timeline, expr string, steps rules.Steps) {
 	})
 }
 
+// StartSpans is like StartTimeline for ascending spans. expr returns the query for spans of some length.
+func (rd *Reader) StartSpans(dst Timeline, spans []Span, expr func(length time.Duration) string) {
+	for _, steps := range StepsOf(spans) {
+		rd.StartTimeline(dst, expr(time.Duration(steps.Interval)*time.Millisecond), steps)
+	}
+}
+
 // StartInto is like StartInstant, but passes the result to a sink.
 func (rd *Reader) StartInto(sink rules.Sink, expr string, at time.Time) {
 	rd.group.Go(func() error {

@@ -44,6 +44,15 @@ func (f *Filter) Accepts(recordedSeconds, observed float64) bool {
 // Last returns the last n elements, or all if there are fewer.
 func Last[T any](all []T, n int) []T { return all[max(0, len(all)-n):] }
 
+// Mean returns NaN for no values.
+func Mean(values []float64) float64 {
+	sum := 0.0
+	for _, v := range values {
+		sum += v
+	}
+	return sum / float64(len(values))
+}
+
 // Median needs at least one value.
 func Median(values []float64) float64 {
 	sorted := slices.Sorted(slices.Values(values))
