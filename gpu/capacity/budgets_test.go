@@ -304,7 +304,14 @@ func TestUnknownProjections(t *testing.T) {
 			s.run("01-01", "03-16")
 			s.hold("01-01", "03-16", always(2), teamA)
 			s.gaps = []block.TimeRange{{From: s.at("03-02").UnixMilli(), To: s.at("03-03").UnixMilli()}}
-		}, "exceeded|1440|||some hours are provisional"},
+		}, "exceeded|1440|2976|0|"},
+		{"day that has yet to be computed", func(s *budgetSite) {
+			for _, days := range [][2]string{{"01-01", "03-10"}, {"03-11", "03-16"}} {
+				s.run(days[0], days[1])
+				s.hold(days[0], days[1], always(1), teamA)
+			}
+			s.gaps = []block.TimeRange{{From: s.at("03-10").UnixMilli(), To: s.at("03-11").UnixMilli()}}
+		}, "unknown|672|||some hours have yet to be computed"},
 		{"GPU without a price", func(s *budgetSite) {
 			s.run("01-01", "03-16")
 			s.hold("01-01", "03-16", always(2), teamA)

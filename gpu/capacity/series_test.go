@@ -186,9 +186,9 @@ func TestExpectedOverrunDoesNotFlap(t *testing.T) {
 	const hovering = `^/a=7200.00 /hovers=71[0-8]\d\.\d\d$`
 	require.Regexp(t, hovering, s.alertsAt(inNovember(8, 0), alert))
 
-	s.gaps = []block.TimeRange{block.Inclusive(inNovember(8, 0).UnixMilli(), inNovember(8, 5).UnixMilli())}
+	s.settings.Prices[0].From = inNovember(2, 0)
 	require.Regexp(t, hovering, s.alertsAt(inNovember(8, 9), alert), "the projection is unknown")
-	s.gaps = nil
+	s.settings.Prices[0].From = time.Time{}
 	require.NotContains(t, s.alertsAt(inNovember(14, 0), alert), "hovers", "the team has cut back")
 
 	s.organize(fmt.Sprintf(teams, 7300))

@@ -26,8 +26,7 @@ type records struct {
 	usage              map[string]map[billing.Product]*usage // By team.
 	// recorded has the seconds of each day that the ledger covers.
 	recorded tally.Timeline
-	// isKnown says which days of the history are whole and final in the ledger, and hasLastDay the same of the last 24
-	// hours.
+	// isKnown says which days of the history are whole in the ledger, and hasLastDay the same of the last 24 hours.
 	isKnown    [historyDays]bool
 	hasLastDay bool
 	// changes has the Unix times at which a price or the organization may change.
@@ -72,9 +71,9 @@ func (r *records) read(ctx context.Context, query rules.QueryFunc) error {
 		return err
 	}
 	for i := range r.isKnown {
-		r.isKnown[i] = r.isWhole(r.past[i], r.recorded[r.past[i].Start.Unix()])
+		r.isKnown[i] = isWhole(r.past[i], r.recorded[r.past[i].Start.Unix()])
 	}
-	r.hasLastDay = r.isWhole(tally.Span{Start: r.book.End.Add(-24 * time.Hour), End: r.asOf}, lastDayRecorded)
+	r.hasLastDay = isWhole(tally.Span{Start: r.book.End.Add(-24 * time.Hour), End: r.asOf}, lastDayRecorded)
 
 	r.changes = map[int64]bool{}
 	for _, t := range append(r.book.PriceChanges(), r.book.Organization.Changes()...) {
@@ -83,8 +82,19 @@ func (r *records) read(ctx context.Context, query rules.QueryFunc) error {
 	return nil
 }
 
-func (r *records) isWhole(day tally.Span, recorded tally.Amounts) bool {
-	return recorded.Sum() >= minRecorded*day.Length().Seconds() && r.book.FirstProvisional(day.Start, day.End).IsZero()
+func isWhole(day tally.Span, recorded tally.Amounts) bool {
+	return recorded.Sum() >= minRecorded*day.Length().Seconds()
+}
+
+// awaitsEntries reports whether the ledger lacks part of a past day of a period, and is about to get it. Provisional
+// hours that have entries count like any other, because a single late sample makes some.
+func (r *records) awaitsEntries(period tally.Span) bool {
+	soFar := tally.Span{Start: period.Start, End: r.asOf}
+	return slices.ContainsFunc(soFar.Split(soFar.Starts("day")), func(day tally.Span) bool {
+		isPast := day.End.Before(r.asOf) // For the last day, see hasLastDay.
+		isProvisional := !r.book.FirstProvisional(day.Start, day.End).IsZero()
+		return isPast && isProvisional && !isWhole(day, r.recorded[day.Start.Unix()])
+	})
 }
 
 // addUsage adds up the charges of the history. A billing correction counts on the day that it corrects.

@@ -203,8 +203,8 @@ func (r *records) obstacle(a Account) string {
 	switch {
 	case math.IsNaN(a.Spent):
 		return reasonUnpriced
-	case !r.book.FirstProvisional(a.Period.Start, r.asOf).IsZero():
-		return "some hours are provisional"
+	case r.awaitsEntries(a.Period):
+		return "some hours have yet to be computed"
 	case !r.hasLastDay && r.asOf.Before(a.Period.End):
 		return "the ledger lacks part of the last 24 hours"
 	}
