@@ -50,9 +50,11 @@ func (h *Handler) budgetBook(req Request) (billing.Book, error) {
 	return local.Book, nil
 }
 
-// checkDepartment returns an error if the request names a department that it cannot see, or that does not exist.
+// checkDepartment returns an error if the request names a department that it cannot see, that does not exist,
+// or that lacks its team.
 func (r *Request) checkDepartment() error {
-	known := r.Organization.Departments(r.End.Add(-time.Nanosecond))
+	last := r.End.Add(-time.Nanosecond)
+	known := r.Organization.Departments(last)
 	switch {
 	case r.department == "":
 		return nil
@@ -61,6 +63,8 @@ func (r *Request) checkDepartment() error {
 	case !slices.Contains(known, r.department):
 		return series.Errorf(series.Invalid, "the organization file has no department %.80q, but only %q",
 			r.department, known)
+	case r.Team != "" && r.Organization.Team(r.Team, last).Department != r.department:
+		return series.Errorf(series.Invalid, "the team %.80q is not in the department %.80q", r.Team, r.department)
 	}
 	return nil
 }

@@ -402,6 +402,17 @@ func TestBudgetsSayThatTheCurrencyHasChanged(t *testing.T) {
 	assert.Empty(t, s.read("table=budgets&team=b").Notes, "the budget for March is not affected")
 }
 
+func TestBudgetsNameWhatIsMisspelled(t *testing.T) {
+	s := newBudgetSite(t, "UTC", flatPrice, `
+teams: [{from: 2026-01-01, team: A, department: d, budget: 9, per: month}]
+departments: [{from: 2026-01-01, department: D, budget: 9, per: month}]`)
+	s.run("01-01", "03-16")
+	s.hold("01-01", "03-16", always(1), teamA)
+	assert.Regexp(t, `no GPU time in this time range: A\..*no team in them: D\.`, s.read("table=budgets").Notes)
+	s.selector = `{team="a"}`
+	assert.NotRegexp(t, `\b[AD]\.`, s.read("table=budgets").Notes)
+}
+
 func TestUsualDay(t *testing.T) {
 	s := newBudgetSite(t, "UTC", flatPrice+"\n- {from: 2026-03-16, model: H100, price: 10}", oneBudget)
 	s.run("01-01", "03-17")
@@ -438,6 +449,10 @@ func TestGrowth(t *testing.T) {
 	const grows, cheap = "grows|336|1008|672|1344", "cheap|0|1344|1344|336"
 	assert.Equal(t, []string{grows, cheap, "slightly|336|672|336|84"}, s.rows("growth", "team=a", columns))
 	assert.Equal(t, []string{grows, "new|0|336|336|672", cheap}, s.rows("growth", "department=d", columns))
+	assert.Contains(t, strings.Join(s.read("table=growth&team=a").Notes, " "), "lacks part of these four weeks")
+	s.run("02-16", "03-16")
+	assert.Empty(t, s.read("table=growth&team=a").Notes)
+	assert.Contains(t, s.request("/?table=growth&team=c&department=d", http.StatusBadRequest), "is not in the department")
 	s.selector = `{team="b"}`
 	assert.Empty(t, s.rows("growth", "team=a", columns))
 }

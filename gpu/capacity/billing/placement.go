@@ -114,10 +114,11 @@ func (bk *Book) OrganizationNotes(charges *Charges) []string {
 	}
 	last := bk.End.Add(-time.Nanosecond)
 	inLedger := map[string]bool{}
-	for _, seconds := range []tally.Amounts{charges.Owed, charges.Used} {
-		for _, x := range seconds {
-			inLedger[x.Get("team")] = true
-		}
+	for _, d := range charges.Debts {
+		inLedger[d.Team] = true
+	}
+	for _, x := range charges.Used {
+		inLedger[x.Get("team")] = true
 	}
 	var unused []string
 	for _, team := range bk.Organization.Teams(last) {

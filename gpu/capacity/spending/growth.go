@@ -29,7 +29,7 @@ type Growth struct {
 }
 
 // ReadGrowth returns the workloads of some teams that grew most, from one GrowthWindow to the next, which ends at
-// book.End. They are ranked by cost, or by GPU-hours if a price is missing. It also returns the queries' warnings.
+// book.End. They are ranked by cost, or by GPU-hours if a price is missing. It also returns warnings.
 func ReadGrowth(
 	ctx context.Context, query rules.QueryFunc, book billing.Book, teams []string,
 ) ([]Growth, []string, error) {
@@ -47,6 +47,16 @@ func ReadGrowth(
 	if err != nil {
 		return nil, nil, err
 	}
+	// The length of the recorded steps belongs to no team, so a team's credential could not read it.
+	var recorded tally.Amounts
+	rd = tally.NewReader(tenant.Unrestrict(ctx), query)
+	if err := rd.Instant(&recorded, book.SumOver(ledger.RecordedSeconds, 2*GrowthWindow, nil), book.End); err != nil {
+		return nil, nil, err
+	}
+	if !isWhole(tally.Span{Start: book.End.Add(-2 * GrowthWindow), End: book.End}, recorded) {
+		warnings = append(warnings, "The ledger lacks part of these four weeks, so the growth may be wrong.")
+	}
+
 	book.SetPrices(before, book.End.Add(-time.Nanosecond))
 	book.SetPrices(after, book.End.Add(-time.Nanosecond))
 	return rankGrowth(before, after), warnings, nil

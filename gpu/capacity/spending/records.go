@@ -32,6 +32,8 @@ type records struct {
 	// changes has the Unix times at which a price or the organization may change.
 	changes  map[int64]bool
 	warnings []string
+	// unmatched has notes on the names in the organization file that match nothing.
+	unmatched []string
 }
 
 // usage has a team's GPU-hours of one product on each day of calendar.past, and in the last 24 hours.
@@ -48,6 +50,7 @@ func (r *records) read(ctx context.Context, query rules.QueryFunc) error {
 	}
 	r.teams, r.departments = byAccount(owed.Debts)
 	r.addUsage(owed.All)
+	r.unmatched = r.book.OrganizationNotes(owed)
 
 	var lastDay, lastDayRecorded tally.Amounts
 	rd := tally.NewReader(ctx, query, owed.Warnings...)

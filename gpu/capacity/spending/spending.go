@@ -118,7 +118,7 @@ func Read(ctx context.Context, bkt objstore.Bucket, query rules.QueryFunc, book 
 			o.Departments = append(o.Departments, r.departmentAccount(name))
 		}
 	}
-	o.Notes = slices.Concat(o.Notes, r.notes(slices.Concat(o.Teams, o.Departments)), r.warnings)
+	o.Notes = slices.Concat(o.Notes, r.notes(slices.Concat(o.Teams, o.Departments)), r.unmatched, r.warnings)
 	return o, nil
 }
 
