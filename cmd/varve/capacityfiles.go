@@ -63,9 +63,9 @@ func (s *server) initCapacityFiles() error {
 	return nil
 }
 
-// reloadPrices applies the price file and the organization file now, so that a month is not closed with their content
-// before an edit. Only the log has the cause of an error, which may quote another tenant's entries.
-func (s *server) reloadPrices() error {
+// reloadCapacityFiles applies the price file and the organization file now, so that a month is not closed with their
+// content before an edit. Only the log has the cause of an error, which may quote another tenant's entries.
+func (s *server) reloadCapacityFiles() error {
 	for _, file := range s.flags.capacityFiles() {
 		if err := s.reloader.ReloadFile(file.name); err != nil {
 			s.log.Error("failed to reload file", "component", "reloader", "file", file.name, "err", err)

@@ -161,7 +161,7 @@ func (s *server) addQueryRoutes(t *routeTable) {
 		Omissions:      s.ruler.Model.Omissions,
 		Bucket:         s.bucket,
 		Now:            s.flags.now,
-		Reload:         s.reloadPrices,
+		Reload:         s.reloadCapacityFiles,
 	})
 	t.add(t.queryOneTenant, reports.ServeHTTP, "/api/v1/capacity", capacity.PricesPath, capacity.RunsPath)
 	t.add(t.adminTenant, reports.ServeHTTP, capacity.ClosePath, capacity.ReopenPath)

@@ -176,7 +176,7 @@ func (s *server) initRuler() (err error) {
 		Backfill: recompute.Options{Blocks: s.bucketStore, Reload: s.reloadTombstonesEverywhere},
 		GPU: gpumodel.Options{
 			MetricNames: s.querier.MetricNames, OtherTenants: s.otherTenants, Ingestion: s.ingestionStatuses,
-			ResourceLabels: writes.ResourceLabels, Settings: s.reportSettings.Load, Reload: s.reloadPrices,
+			ResourceLabels: writes.ResourceLabels, Settings: s.reportSettings.Load, Reload: s.reloadCapacityFiles,
 		},
 	}
 	if s.distributor != nil {
