@@ -51,6 +51,7 @@ func (s *simulation) importLedger(location *time.Location, entries ...ledgerEntr
 	args := append([]string{"import", filepath.Dir(dir), "--tenant=" + modelTenant}, s.flags()...)
 	require.NoError(s.t, run(cli.Env{Ctx: s.t.Context(), Stdout: io.Discard, Stderr: io.Discard, Now: s.readClock}, args))
 	s.settle()
+	require.NoError(s.t, s.server.bucketStore.Sync(s.t.Context(), modelTenant))
 }
 
 // cents are amounts of money by the name of who owes them.
@@ -125,7 +126,8 @@ departments:
 		require.NoError(t, err)
 		return out
 	}
-	require.Contains(t, client("billing", "close", "2099-10"), "Teams are charged 3.03 USD")
+	closed := s.post(capacity.ClosePath, url.Values{"month": {"2099-10"}}, nil)
+	require.Contains(t, closed.Body.String(), "Teams are charged 3.03 USD")
 	// Neither edit applies to October, or to its late hours.
 	require.NoError(t, os.WriteFile(prices, fmt.Appendf(nil, priceFile, "99"), 0o600))
 	require.NoError(t, os.WriteFile(organization, fmt.Appendf(nil, organizationFile, "products"), 0o600))
