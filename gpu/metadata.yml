@@ -129,7 +129,7 @@ ledger_exporter_only_seconds: GPU time of one step on nodes whose state no sched
 ledger_stranded_seconds: Free GPU time in nodes that are in use, during one step. Add it up with sum_over_time.
 ledger_outage_end_timestamp_seconds: Time of the next step, for each reason for which a node is out of service.
 ledger_check_seconds: GPU time during one step according to the scheduler, and according to the ledger.
-ledger_quota_gpus: The quota of a scheduler's queue, in GPUs.
+ledger_quota_gpus: The quota of a scheduler's queue, in GPUs, or NaN if it includes parts of GPUs.
 ledger_tokens: Tokens of a workload during one step. Add them up with sum_over_time.
 ledger_token_seconds: Charged GPU time of a workload during a step in which it counts tokens.
 ledger_token_joules: GPU energy of a workload during a step in which it counts tokens.

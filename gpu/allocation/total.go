@@ -2,6 +2,7 @@ package allocation
 
 import (
 	"cmp"
+	"math"
 
 	"github.com/varvedb/varve/gpu/output"
 	"github.com/varvedb/varve/gpu/source"
@@ -40,7 +41,7 @@ func (t *Tracker) recordSchedulerTotals(out *output.Writer) {
 		if first := firstRead[key]; (first == nil || first == r.Read) && t.countsTowardTotal(r) {
 			firstRead[key] = r.Read
 			p := part{total: key, name: r.Part()}
-			if r.Field == source.FieldQuota {
+			if r.Field == source.FieldQuota || r.Field == source.FieldQuotaSlices {
 				p.queue = r.First(r.Labels.Queue)
 			}
 			parts[p] = max(parts[p], r.Value)
@@ -50,6 +51,10 @@ func (t *Tracker) recordSchedulerTotals(out *output.Writer) {
 		switch p.field {
 		case source.FieldQuota:
 			out.AddTotal(QuotaGPUs, v, "cluster", p.cluster, "queue", p.queue)
+		case source.FieldQuotaSlices:
+			if v > 0 { // A team's use includes its slices, but their size is unknown, and so is the quota in GPUs.
+				out.AddTotal(QuotaGPUs, math.NaN(), "cluster", p.cluster, "queue", p.queue)
+			}
 		case source.FieldQueuedJobs:
 			out.AddTotal(metricQueuedJobs, v, "cluster", p.cluster, "scheduler", p.scheduler)
 		default:

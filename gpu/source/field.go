@@ -49,6 +49,7 @@ const (
 	FieldTotalQueued    Field = "scheduler_queued_gpus"
 	FieldQueuedJobs     Field = "scheduler_queued_jobs"
 	FieldQuota          Field = "scheduler_quota_gpus"
+	FieldQuotaSlices    Field = "scheduler_quota_slices"
 
 	FieldCreateTime Field = "workload_create_timestamp_seconds"
 	FieldSubmitTime Field = "workload_submit_timestamp_seconds"
@@ -166,6 +167,7 @@ var Traits = map[Field]Trait{
 	FieldTotalQueued:    ofScheduler | isTotal,
 	FieldQueuedJobs:     ofScheduler | isTotal,
 	FieldQuota:          ofScheduler | isTotal,
+	FieldQuotaSlices:    ofScheduler | isTotal,
 
 	FieldMediaActivity:     IsFault | OfOwner,
 	FieldUtilization:       IsRecorded | OfOwner | OfHistory,

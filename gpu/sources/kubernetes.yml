@@ -106,7 +106,10 @@ fields:
           resource=~"(nvidia|amd).com.(gpu(.shared)?|mig.*|.px.nps.)|gpu.intel.com.(i915|xe)"}
       per: [cluster_queue, resource]
     - *slices
-  # Each replica of Kueue's controller exports the same quotas. Partitions and time slices are not whole GPUs.
+  # Each replica of Kueue's controller exports the same quotas.
   scheduler_quota_gpus:
     - metric: kueue_cluster_queue_nominal_quota{resource=~"(nvidia|amd).com.gpu|gpu.intel.com.(i915|xe)"}
+      per: [cluster_queue, flavor, resource]
+  scheduler_quota_slices:
+    - metric: kueue_cluster_queue_nominal_quota{resource=~"(nvidia|amd).com.(gpu.shared|mig.*|.px.nps.)"}
       per: [cluster_queue, flavor, resource]
