@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"maps"
 	"math"
 	"slices"
 	"strings"
@@ -54,7 +55,7 @@ func (h *Handler) budgetBook(req Request) (billing.Book, error) {
 // or that lacks its team.
 func (r *Request) checkDepartment() error {
 	last := r.End.Add(-time.Nanosecond)
-	known := r.Organization.Departments(last)
+	known := slices.Sorted(maps.Keys(r.DepartmentsAt(last)))
 	switch {
 	case r.department == "":
 		return nil
@@ -63,7 +64,7 @@ func (r *Request) checkDepartment() error {
 	case !slices.Contains(known, r.department):
 		return series.Errorf(series.Invalid, "the organization file has no department %.80q, but only %q",
 			r.department, known)
-	case r.Team != "" && r.Organization.Team(r.Team, last).Department != r.department:
+	case r.Team != "" && r.PayerAt(r.Team, last).Department != r.department:
 		return series.Errorf(series.Invalid, "the team %.80q is not in the department %.80q", r.Team, r.department)
 	}
 	return nil
@@ -93,6 +94,12 @@ func (h *Handler) reportOfBudgets(ctx context.Context, req Request) (*Report, er
 	book, err := h.budgetBook(req)
 	if err != nil {
 		return nil, err
+	}
+	req.Book = book
+	if req.department != "" { // A closed month keeps its departments.
+		if err := req.LoadSpan(ctx, h.opts.Bucket, req.Span()); err != nil {
+			return nil, err
+		}
 	}
 	if err := req.checkDepartment(); err != nil {
 		return nil, err

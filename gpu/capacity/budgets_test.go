@@ -365,6 +365,9 @@ func TestClosedMonthKeepsItsDepartment(t *testing.T) {
 	require.NoError(t, err)
 	assert.Equal(t, []string{"old|1488|1488|2026-01-21", "new|720|1488|"},
 		s.rows("budgets", "", "department spent projected runsOut")[:2])
+	for _, params := range []string{"range=2026-01", "range=2026-01&department=old"} {
+		assert.Equal(t, []string{"old||1488", "old|a|1488"}, s.rows("budgets", params, "department team spent"), params)
+	}
 }
 
 func TestSpentAddsUpRoundedBills(t *testing.T) {

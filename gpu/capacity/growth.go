@@ -17,7 +17,7 @@ func (h *Handler) reportOfGrowth(ctx context.Context, req Request) (*Report, err
 	teams := []string{req.Team}
 	switch {
 	case req.department != "":
-		teams = spending.Members(req.Organization, req.department, req.End.Add(-time.Nanosecond))
+		teams = req.DepartmentsAt(req.End.Add(-time.Nanosecond))[req.department]
 	case req.Team == "":
 		return nil, series.Errorf(series.Invalid, "the table growth needs a team or a department")
 	}

@@ -103,7 +103,7 @@ func samplesOf(a spending.Account, currency string, hour time.Time, before map[s
 		unit = unitHours
 	}
 	labelsOf := func(f gpu.SpendFigure) labels.Labels {
-		b := accountLabels(f.Metric(sumOf), sumOf, a, unit)
+		b := accountLabels(f.Metric(sumOf), sumOf, a.Payer, unit)
 		if f != gpu.DaySpend && f != gpu.UsualDaySpend { // A costly day does not end with the period.
 			b.Set("period", periodName(a))
 		}
@@ -188,9 +188,7 @@ func (h *Handler) BillSamples(ctx context.Context, hour time.Time) (m promql.Mat
 	}
 
 	for _, totals := range bills {
-		for name, amount := range totals.ByTeam {
-			team := req.Organization.Team(name, totals.End.Add(-time.Nanosecond))
-			payer := spending.Account{Team: name, Department: team.Department, CostCenter: team.CostCenter}
+		for payer, amount := range totals.ByPayer {
 			b := accountLabels(gpu.MetricBill, tenant.SumOfTeam, payer, totals.Currency).Set("period", totals.Month)
 			if totals.Number > 0 {
 				b.Set("statement", strconv.Itoa(totals.Number))
@@ -214,9 +212,9 @@ func (h *Handler) draft(ctx context.Context, month string) (*billing.Totals, err
 }
 
 // accountLabels omits the labels whose value is empty.
-func accountLabels(metric, sumOf string, a spending.Account, unit string) *labels.Builder {
+func accountLabels(metric, sumOf string, p billing.Payer, unit string) *labels.Builder {
 	return labels.NewBuilder(labels.FromStrings(model.MetricNameLabel, metric, tenant.SumLabel, sumOf,
-		"team", a.Team, "department", a.Department, "cost_center", a.CostCenter, "unit", unit))
+		"team", p.Team, "department", p.Department, "cost_center", p.CostCenter, "unit", unit))
 }
 
 func sampleAt(ls labels.Labels, t time.Time, value float64) promql.Series {

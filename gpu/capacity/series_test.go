@@ -234,7 +234,9 @@ func TestEachBillIsAnnouncedOnce(t *testing.T) {
 	require.Equal(t, october, s.alertsAt(inNovember(1, 3), canClose))
 	require.Empty(t, s.alertsAt(inNovember(1, 9), canClose))
 	require.Equal(t, http.StatusOK, change(capacity.ClosePath))
-	require.Equal(t, october, s.alertsAt(inNovember(1, 10), closed))
+	s.organize(`teams: [{from: 2026-01-01, team: a, department: backdated}]`)
+	require.Equal(t, october, s.alertsAt(inNovember(1, 10), closed), "the statement has the department")
+	s.organize(`teams: [{from: 2026-01-01, team: a, department: d}]`)
 	require.Empty(t, s.alertsAt(inNovember(1, 16), closed))
 
 	require.Equal(t, http.StatusOK, change(capacity.ReopenPath))

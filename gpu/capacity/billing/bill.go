@@ -14,11 +14,10 @@ import (
 
 // Totals is what a statement charges each team, with its billing corrections, rounded to cents.
 type Totals struct {
-	tally.Span
 	Month    string
 	Number   int // Of the statement, or 0 for a draft.
 	Currency string
-	ByTeam   map[string]float64
+	ByPayer  map[Payer]float64 // A team that has moved is listed where it belonged on the last day.
 }
 
 // Draft returns the totals of the statement that Close would store without force, or nil if Close would refuse.
@@ -57,6 +56,12 @@ func (bk *Book) totalsOf(s *statement) Totals {
 	for _, day := range slices.Concat(s.Days, s.Corrections) {
 		all.Seconds = append(all.Seconds, reader.visible(day.Lines)...)
 	}
-	byTeam := debtsOf([]*Charge{&all}).OfTeams().BilledBy("team")
-	return Totals{Span: s.Span, Month: s.Month, Number: s.Number, Currency: s.Currency, ByTeam: byTeam}
+	if len(s.Days) > 0 {
+		all.placements = bk.chargeOf(s.Days[len(s.Days)-1], s.Currency, reader).placements
+	}
+	byPayer := debtsOf([]*Charge{&all}).OfTeams().costs()
+	for payer, cost := range byPayer {
+		byPayer[payer] = tally.RoundMoney(cost) // Floating point does not add up cents exactly.
+	}
+	return Totals{Month: s.Month, Number: s.Number, Currency: s.Currency, ByPayer: byPayer}
 }

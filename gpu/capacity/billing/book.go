@@ -9,6 +9,7 @@ package billing
 import (
 	"context"
 	"slices"
+	"time"
 
 	"github.com/thanos-io/objstore"
 
@@ -30,6 +31,10 @@ type Book struct {
 	Organization *org.Chart
 
 	statements []*statement // Oldest first; see journal.load.
+
+	// These are the cache of placementsOfFile.
+	fileDates      []time.Time
+	filePlacements map[int]placements
 
 	// These are known once the charges have been read.
 	products []Product

@@ -48,8 +48,7 @@ func (c *Charge) debts() (ds Debts) {
 		team := x.Get("team")
 		d := byTeam[team]
 		if d == nil {
-			p := c.placements[team]
-			d = &Debt{Payer: Payer{Team: team, Department: p.Department, CostCenter: p.CostCenter}, Charge: c}
+			d = &Debt{Payer: c.placements.payer(team), Charge: c}
 			byTeam[team] = d
 			ds = append(ds, d)
 		}

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"sort"
 	"strings"
 	"time"
 
@@ -50,11 +51,47 @@ func (bk *Book) placementsAt(t time.Time) placements {
 	if bk.Organization == nil {
 		return nil
 	}
-	all := placements{}
-	for _, team := range bk.Organization.Teams(t) {
-		all[team.Name] = placement{Department: team.Department, CostCenter: team.CostCenter}
+	return bk.placementsOfFile(t)
+}
+
+// placementsOfFile evaluates the organization file only once for all times between two of its dates.
+func (bk *Book) placementsOfFile(t time.Time) placements {
+	if bk.filePlacements == nil {
+		bk.fileDates, bk.filePlacements = bk.Organization.Changes(), map[int]placements{}
 	}
-	return all
+	datesPassed := sort.Search(len(bk.fileDates), func(i int) bool { return bk.fileDates[i].After(t) })
+	if bk.filePlacements[datesPassed] == nil {
+		all := placements{}
+		for _, team := range bk.Organization.Teams(t) {
+			all[team.Name] = placement{Department: team.Department, CostCenter: team.CostCenter}
+		}
+		bk.filePlacements[datesPassed] = all
+	}
+	return bk.filePlacements[datesPassed]
+}
+
+// PayerAt returns where a team belongs at a time, which in a closed month is what the statement says.
+func (bk *Book) PayerAt(team string, t time.Time) Payer { return bk.placementsAt(t).payer(team) }
+
+func (all placements) payer(team string) Payer {
+	return Payer{Team: team, Department: all[team].Department, CostCenter: all[team].CostCenter}
+}
+
+// DepartmentsAt returns the teams of each department that has a team or a budget at a time; see PayerAt.
+func (bk *Book) DepartmentsAt(t time.Time) map[string][]string {
+	teams := map[string][]string{}
+	for _, name := range bk.Organization.Departments(t) {
+		if hasBudget := bk.Organization.DepartmentBudget(name, t).Period != ""; hasBudget {
+			teams[name] = nil
+		}
+	}
+	all := bk.placementsAt(t)
+	for _, team := range slices.Sorted(maps.Keys(all)) {
+		if name := all[team].Department; name != "" {
+			teams[name] = append(teams[name], team)
+		}
+	}
+	return teams
 }
 
 // placementsDuring returns the placements of a span in which no team moves. It asks for the middle, because a day that

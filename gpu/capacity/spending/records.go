@@ -24,6 +24,7 @@ type records struct {
 
 	teams, departments map[string]billing.Debts
 	usage              map[string]map[billing.Product]*usage // By team.
+	members            map[int64]map[string][]string         // See membersAt.
 	// recorded has the seconds of each day that the ledger covers.
 	recorded tally.Timeline
 	// isKnown says which days of the history are whole in the ledger, and hasLastDay the same of the last 24 hours.

@@ -31,9 +31,9 @@ type Overview struct {
 // Account is what a team or a department spends in a period. Unless noted, amounts are in the budget's unit, and NaN if
 // they are unknown. An account without a budget is for the month, in money.
 type Account struct {
-	Team, Department, CostCenter string // A department has only its name.
-	Period                       tally.Span
-	Budget                       org.Budget
+	billing.Payer // A department has only its name.
+	Period        tally.Span
+	Budget        org.Budget
 
 	// Spent is what is owed for the period so far: the sum of its monthly bills, with their billing corrections.
 	Spent float64
@@ -94,7 +94,7 @@ func Read(ctx context.Context, bkt objstore.Bucket, query rules.QueryFunc, book 
 	if err := book.Load(ctx, bkt); err != nil {
 		return nil, err
 	}
-	r := &records{book: &book, calendar: cal}
+	r := &records{book: &book, calendar: cal, members: map[int64]map[string][]string{}}
 	if err := r.read(ctx, query); err != nil {
 		return nil, err
 	}
@@ -133,7 +133,7 @@ func (r *records) teamNames() []string {
 }
 
 func (r *records) departmentNames() []string {
-	names := append(r.debtors(r.departments), r.book.Organization.Departments(r.last)...)
+	names := slices.AppendSeq(r.debtors(r.departments), maps.Keys(r.membersAt(r.last)))
 	return slices.Compact(slices.Sorted(slices.Values(names)))
 }
 
@@ -144,25 +144,22 @@ func (r *records) debtors(all map[string]billing.Debts) []string {
 }
 
 func (r *records) teamAccount(name string) Account {
-	team := r.book.Organization.Team(name, r.last)
-	a := Account{Team: name, Department: team.Department, CostCenter: team.CostCenter, Budget: team.Budget}
+	a := Account{Payer: r.book.PayerAt(name, r.last), Budget: r.book.Organization.Team(name, r.last).Budget}
 	return r.complete(a, r.teams[name], func(time.Time) []string { return []string{name} })
 }
 
 func (r *records) departmentAccount(name string) Account {
-	a := Account{Department: name, Budget: r.book.Organization.DepartmentBudget(name, r.last)}
-	members := func(at time.Time) []string { return Members(r.book.Organization, name, at) }
+	a := Account{Payer: billing.Payer{Department: name}, Budget: r.book.Organization.DepartmentBudget(name, r.last)}
+	members := func(at time.Time) []string { return r.membersAt(at)[name] }
 	return r.complete(a, r.departments[name], members)
 }
 
-// Members returns the names of a department's teams at a time.
-func Members(chart *org.Chart, department string, at time.Time) (names []string) {
-	for _, team := range chart.Teams(at) {
-		if team.Department == department {
-			names = append(names, team.Name)
-		}
+// membersAt returns the teams of each department, which it groups only once for each time.
+func (r *records) membersAt(t time.Time) map[string][]string {
+	if r.members[t.UnixNano()] == nil {
+		r.members[t.UnixNano()] = r.book.DepartmentsAt(t)
 	}
-	return names
+	return r.members[t.UnixNano()]
 }
 
 // complete computes the figures of an account. members returns the teams whose time it pays for on a day.
