@@ -257,6 +257,21 @@ func TestRestrictedCredentialLearnsNothingOfOtherTeams(t *testing.T) {
 	}
 }
 
+func TestSumsLeaveOutWhatAMatcherHides(t *testing.T) {
+	c := newCompanyWithMove(t)
+	c.restriction = []*labels.Matcher{labels.MustNewMatcher(labels.MatchNotEqual, "user", "bees-user")}
+	check := func(t *testing.T) {
+		require.Equal(t, []string{"products|10", "research|6", "|2"}, c.rows(ofMarch+"departments", "department cost"))
+		for _, params := range []string{"range=2026-03", ofMarch + "focus"} {
+			require.NotRegexp(t, `\b(bees|hive)\b[^-]`, c.post("/?"+params, http.StatusOK))
+		}
+	}
+	t.Run("open", check)
+	admin := company{store: c.store, server: c.server}
+	admin.post(ClosePath+"?month=2026-03", http.StatusOK)
+	t.Run("closed", check)
+}
+
 func TestBooleanParametersAreChecked(t *testing.T) {
 	c := newCompanyWithMove(t)
 	for _, path := range []string{"/?all=yes", "/?promql=yes", ClosePath + "?month=2026-03&force=yes"} {

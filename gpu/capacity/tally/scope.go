@@ -59,13 +59,14 @@ func (s *Scope) Span() Span { return Span{s.Start, s.End} }
 // SeesSubset reports whether the request sees only some of the fleet.
 func (s *Scope) SeesSubset() bool { return s.Restriction != "" || s.Team != "" }
 
-// HidesSums reports whether a restriction requires a label that the sums by team lack, such as user.
+// HidesSums reports whether a restriction rules out the sums by team, or names a label that they lack, such as user.
+// The sums match {user!="ann"}, but they include that user's time.
 func HidesSums(r tenant.Restriction) bool {
 	for _, m := range r.Matchers {
 		switch {
 		case m.Name == model.MetricNameLabel && !m.Matches(ledger.TeamSeconds):
 			return true
-		case IsFinerThanTeam(m.Name) && !m.Matches(""):
+		case IsFinerThanTeam(m.Name):
 			return true
 		}
 	}
