@@ -345,6 +345,16 @@ func TestErrorOfProjection(t *testing.T) {
 	assert.Contains(t, s.read("table=budgets").Notes[0], "no entries for 24 hours since 2026-03-01")
 }
 
+func TestErrorIsScaledUpFromAShortHistory(t *testing.T) {
+	s := newBudgetSite(t, "UTC", flatPrice, "teams: [{from: 2026-01-01, team: a, budget: 1000, per: year}]")
+	s.run("03-02", "03-16")
+	s.hold("03-02", "03-15", always(1), teamA)
+	s.hold("03-15", "03-16", always(8), teamA)
+	// Two weeks allow seven tests of one day. The last missed by 7 GPUs or 336, and 291 days are left.
+	assert.Equal(t, []string{"13968"}, s.rows("budgets", "team=a", "error"))
+	assert.Equal(t, []string{""}, s.rows("budgets", "team=a&end=2026-03-15", "error"))
+}
+
 func TestProjectionFollowsAPlannedMove(t *testing.T) {
 	s := newBudgetSite(t, "UTC", flatPrice,
 		"teams: [{from: 2026-01-01, team: a, department: d}, {from: 2026-03-20, team: a, department: e}]")

@@ -9,9 +9,9 @@ import (
 
 // Method describes the projection for the readers of a report.
 const Method = "The projection expects each remaining day to be like the same weekday in the last eight weeks, of " +
-	"which the recent ones count most, at that day's prices. The error is the mean by which this method has missed the " +
-	"account's own use in the last 13 weeks, as many days ahead. Beyond four weeks it is scaled up, and the real " +
-	"uncertainty is larger."
+	"which the recent ones count most, at that day's prices. The error is the mean by which this method has missed in " +
+	"the last 13 weeks, as many days ahead. Beyond four weeks, or as far as a short history reaches, the error is " +
+	"scaled up in proportion, and the real uncertainty is larger."
 
 const (
 	daysPerWeek = 7
@@ -63,29 +63,39 @@ func (h history) nextWeek() (week [daysPerWeek]float64) {
 }
 
 // pastError returns the mean absolute error of the total that nextWeek would have given for a number of days, as of
-// each earlier day. It is NaN if too few days allow that test.
+// each earlier day. It tests as far ahead as the history allows, and scales the result to all days. It is NaN if too
+// few days allow any test.
 func (h history) pastError(days float64) float64 {
 	if days == 0 {
 		return 0
 	}
-	ahead := min(int(math.Ceil(days)), maxTestedDays)
-	var dailyErrors []float64
+	var weeks [][daysPerWeek]float64 // As of each day.
+	for today := range h {
+		weeks = append(weeks, h[:today].nextWeek())
+	}
+	for ahead := min(int(math.Ceil(days)), maxTestedDays); ahead > 0; ahead-- {
+		if misses := h.dailyErrors(weeks, ahead); len(misses) >= minTests {
+			return days * trend.Mean(misses)
+		}
+	}
+	return math.NaN()
+}
+
+// dailyErrors returns, for each day that allows the test, by how much its expected week missed the mean of some days.
+func (h history) dailyErrors(weeks [][daysPerWeek]float64, ahead int) (all []float64) {
+	differences := make([]float64, 0, ahead)
 	for today := daysPerWeek; today+ahead <= len(h); today++ {
-		week := h[:today].nextWeek()
-		differences := make([]float64, 0, ahead)
+		differences = differences[:0]
 		for i, actual := range h[today : today+ahead] {
 			if !math.IsNaN(actual) {
-				differences = append(differences, week[i%daysPerWeek]-actual)
+				differences = append(differences, weeks[today][i%daysPerWeek]-actual)
 			}
 		}
 		if daily := trend.Mean(differences); !math.IsNaN(daily) {
-			dailyErrors = append(dailyErrors, math.Abs(daily))
+			all = append(all, math.Abs(daily))
 		}
 	}
-	if len(dailyErrors) < minTests {
-		return math.NaN()
-	}
-	return days * trend.Mean(dailyErrors)
+	return all
 }
 
 // usualDay returns the highest of the weekdays' medians, so that no weekly pattern makes a day unusual. It is NaN for
