@@ -39,13 +39,13 @@ func (b builder) months() *Table {
 // keeps its fractions of a cent in JSON, as in the table of months.
 func (b builder) asBilled(cost measure) measure {
 	if all := b.charges.All; len(all) > 0 && all[0].Month != all[len(all)-1].Month {
-		cost.value = b.billedBy("team")
+		cost.value = billedBy(b.charges.Debts, "team")
 	}
 	return cost
 }
 
-func (b builder) billedBy(by ...string) func(key string) float64 {
-	bills := b.charges.Debts.BilledBy(by...)
+func billedBy(debts billing.Debts, by ...string) func(key string) float64 {
+	bills := debts.BilledBy(by...)
 	return func(key string) float64 { return bills[key] }
 }
 
@@ -79,14 +79,18 @@ func (b builder) corrections() *Table {
 	return b.withPlacements(t, by, groups)
 }
 
-// correctionsOf returns the measure of the billing corrections in what each row owes, if the range has any.
-func (b builder) correctionsOf(by ...string) []measure {
-	var seconds tally.Amounts
+// correctedSeconds returns the charged time of the range's billing corrections.
+func (b builder) correctedSeconds() (seconds tally.Amounts) {
 	for _, c := range b.charges.All {
 		if c.IsCorrection {
 			seconds = append(seconds, c.Seconds.Where("state", tally.ChargedStates...)...)
 		}
 	}
+	return seconds
+}
+
+// correctionsOf returns the measure of the billing corrections in what each row owes, if there are any.
+func correctionsOf(seconds tally.Amounts, by ...string) []measure {
 	if len(seconds) == 0 {
 		return nil
 	}

@@ -24,7 +24,7 @@ func (b builder) organizationTables() []*Table {
 	}
 	departments := b.byPlacement(departmentsTable, billing.DepartmentLabel)
 	departments.Note = "A department owes what its teams owe for the days on which they belonged to it. A row without " +
-		"a department has all other time."
+		"a department has the other teams. Time without a team is left out."
 	if b.SeesSubset() {
 		departments.Note = "These are not the departments' totals, but only the part that this report covers."
 	}
@@ -33,16 +33,23 @@ func (b builder) organizationTables() []*Table {
 	return []*Table{departments, chargeback}
 }
 
-// byPlacement is like the table of teams, for labels that only the charges have.
+// byPlacement is like the table of teams, for labels that only the charges have. Nobody owes the time without a team,
+// so the table leaves it out.
 func (b builder) byPlacement(id string, by ...string) *Table {
-	used := allocated(b.data.teams, by)
-	cost := measure{Column: Column{ID: "cost", Title: "Cost", Unit: unitCurrency}, value: b.billedBy(by...)}
-	measures := slices.Concat(b.ifPriced(cost), b.allocation(ledger.TeamSeconds, by, used), b.correctionsOf(by...))
+	used := allocated(ofTeams(b.data.teams), by)
+	debts := b.charges.Debts.OfTeams()
+	cost := measure{Column: Column{ID: "cost", Title: "Cost", Unit: unitCurrency}, value: billedBy(debts, by...)}
+	corrections := correctionsOf(ofTeams(b.correctedSeconds()), by...)
+	measures := slices.Concat(b.ifPriced(cost), b.allocation(ledger.TeamSeconds, by, used), corrections)
 	for i := range measures {
 		measures[i].Query = "" // The ledger has no departments.
 	}
-	rows := keysOfEither(used, allocated(b.charges.Owed, by))
+	rows := keysOfEither(used, allocated(ofTeams(b.charges.Owed), by))
 	return table(id, titleOf(id), by, rows, measures, measures[0])
+}
+
+func ofTeams(seconds tally.Amounts) tally.Amounts {
+	return slices.DeleteFunc(slices.Clone(seconds), func(x tally.Amount) bool { return x.Get("team") == "" })
 }
 
 // withPlacements appends the department and the cost center to each row of t, if teams can have them. The row's cells

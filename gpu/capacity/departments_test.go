@@ -204,7 +204,8 @@ func TestTotalsAddUpMonthlyBills(t *testing.T) {
 	}
 	for _, params := range []string{"range=2026-Q2", "range=this-year", "start=2026-04-01&end=2026-06-01"} {
 		require.Equal(t, []string{"beas|0.66", "bees|0.66", "|0.66"}, c.rows(params+"&table=teams", "team cost"))
-		require.Equal(t, []string{"research|1.32", "|0.66"}, c.rows(params+"&table=departments", "department cost"))
+		require.Equal(t, []string{"research|1.32"}, c.rows(params+"&table=departments", "department cost"))
+		require.Equal(t, []string{"beas|0.66", "bees|0.66"}, c.rows(params+"&table=chargeback", "team cost"))
 		require.Regexp(t, `Charged to teams +1.32 EUR\nUsed without a team +0.66 EUR`,
 			c.post("/?format=text&"+params, http.StatusOK))
 	}

@@ -423,7 +423,8 @@ func allocated(seconds tally.Amounts, by []string) map[string]tally.Amounts {
 
 func (b builder) teams() *Table {
 	by := []string{"team"}
-	more := slices.Concat(b.efficiency(b.teamUsage, teamUsage, by...), b.energyMeasures(by), b.correctionsOf(by...))
+	more := slices.Concat(b.efficiency(b.teamUsage, teamUsage, by...), b.energyMeasures(by),
+		correctionsOf(b.correctedSeconds(), by...))
 	owed := allocated(b.charges.Owed, by)
 	t := b.owners("teams", ledger.TeamSeconds, by, allocated(b.data.teams, by), owed, more...)
 	t.Note = "Teams pay for busy, idle and stalled time, and waste the last two. The operator carries blocked time."
