@@ -24,6 +24,7 @@ const (
 	statusExceeded = "exceeded"
 	statusAtRisk   = "at risk"
 	statusOnTrack  = "on track"
+	statusWithin   = "within budget"
 	statusUnknown  = "unknown"
 	statusNoBudget = "no budget"
 )
@@ -176,7 +177,7 @@ func (r *Report) budgetRow(a spending.Account) []any {
 	if !a.RunsOut.IsZero() {
 		runsOut = a.RunsOut.Format(time.DateOnly)
 	}
-	if a.Exceeds(a.Projected) {
+	if a.Exceeds(a.Projected) && !a.HasEnded {
 		closesGap = "no"
 		if a.WasteClosesGap() {
 			closesGap = "yes"
@@ -199,6 +200,8 @@ func statusOf(a spending.Account) string {
 		return statusAtRisk
 	case math.IsNaN(a.Projected):
 		return statusUnknown
+	case a.HasEnded:
+		return statusWithin
 	}
 	return statusOnTrack
 }
@@ -233,7 +236,7 @@ func (r *Report) budgetFinding(accounts []spending.Account) Finding {
 		}
 	}
 	var parts []string
-	for _, status := range []string{statusExceeded, statusAtRisk, statusOnTrack, statusUnknown} {
+	for _, status := range []string{statusExceeded, statusAtRisk, statusOnTrack, statusWithin, statusUnknown} {
 		if counts[status] > 0 {
 			parts = append(parts, fmt.Sprintf("%d %s", counts[status], status))
 		}

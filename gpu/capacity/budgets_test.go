@@ -201,8 +201,8 @@ func TestBudgetsOfAQuarter(t *testing.T) {
 			assert.Equal(t, []string{"|43604", "b|960"}, s.rows("budgets", "department=research", "team spent"))
 
 			// February has 20 weekdays, and the 11th is the 16th.
-			assert.Equal(t, []string{"2026-02|exceeded|2026-02-16|1920|1920|0"},
-				s.rows("budgets", "team=b&end=2026-03-01", "period status runsOut spent projected error"))
+			assert.Equal(t, []string{"2026-02|exceeded|2026-02-16|1920|1920|0|"},
+				s.rows("budgets", "team=b&end=2026-03-01", "period status runsOut spent projected error closesGap"))
 			// The correction is billed in February.
 			assert.Equal(t, []string{"14880"}, s.rows("budgets", "team=a&range=2026-01", "spent"))
 		})
@@ -391,7 +391,8 @@ departments: [{from: 2026-01-01, department: d, budget: 6, per: quarter}]`)
 		s.hold(day, day+" 01:00", always(1), "team=a state=busy")
 		s.hold(day, day+" 01:00", always(1), "team=b state=busy")
 	}
-	assert.Equal(t, []string{"|6|on track", "a|3|on track", "b|3|on track"}, s.rows("budgets", "", "team spent status"))
+	assert.Equal(t, []string{"|6|within budget", "a|3|within budget", "b|3|within budget"},
+		s.rows("budgets", "", "team spent status"))
 }
 
 func TestBudgetsOfAMonthIgnoreTheRequestsZone(t *testing.T) {

@@ -33,6 +33,7 @@ type Overview struct {
 type Account struct {
 	billing.Payer // A department has only its name.
 	Period        tally.Span
+	HasEnded      bool // The period is over.
 	Budget        org.Budget
 
 	// Spent is what is owed for the period so far: the sum of its monthly bills, with their billing corrections.
@@ -168,6 +169,7 @@ func (r *records) complete(a Account, owed billing.Debts, members func(time.Time
 	if a.HasBudget() {
 		a.Period = tally.PeriodOf(r.last, a.Budget.Period)
 	}
+	a.HasEnded = !r.asOf.Before(a.Period.End)
 	for _, d := range billedIn(owed, a.Period) {
 		a.Spent += amountOf(d, a.Budget)
 		a.track(a.Spent, dayOf(d))
@@ -202,7 +204,7 @@ func (r *records) obstacle(a Account) string {
 		return reasonUnpriced
 	case r.awaitsEntries(a.Period):
 		return "some hours have yet to be computed"
-	case !r.hasLastDay && r.asOf.Before(a.Period.End):
+	case !r.hasLastDay && !a.HasEnded:
 		return "the ledger lacks part of the last 24 hours"
 	}
 	return ""

@@ -19,6 +19,7 @@ const tones = {
   exceeded: "bad",
   "at risk": "warning",
   "on track": "good",
+  "within budget": "good",
   unknown: undefined,
   "no budget": undefined,
 } as const;
