@@ -243,6 +243,17 @@ func TestBudgetsInEachFormat(t *testing.T) {
 	assert.NotContains(t, s.request("/?format=text", http.StatusOK), "Budgets")
 }
 
+func TestBudgetsReadOnlyChargedTimeOfOpenMonths(t *testing.T) {
+	s := newBudgetSite(t, "UTC", flatPrice, oneBudget)
+	s.run("03-01", "03-16")
+	s.hold("03-01", "03-16", always(1), teamA)
+	assert.Equal(t, []string{"720"}, s.rows("budgets", "team=a", "spent"))
+	for _, expr := range s.queries {
+		assert.Regexp(t, `state=~"busy\|idle\|stalled"|recorded_seconds`, expr)
+		assert.NotContains(t, expr, "ownership")
+	}
+}
+
 func TestBudgetsOfRestrictedCredentials(t *testing.T) {
 	s := newBudgetQuarter(t, "UTC")
 	const a, b, dormant = "a|42500|56180", "b|960|2112", "dormant|0|0"

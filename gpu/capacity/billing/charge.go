@@ -57,7 +57,7 @@ type Charges struct {
 //
 // The charges tell which prices matter, so call ReadCharges before ReadPriced, CostQuery and DescribePrices.
 func (bk *Book) ReadCharges(ctx context.Context, query rules.QueryFunc, daily bool) (*Charges, error) {
-	d, err := bk.ReadOwed(ctx, query, daily)
+	d, err := bk.readOwed(ctx, query, daily, strings.Fields("cluster team model state ownership"))
 	if err != nil {
 		return nil, err
 	}
@@ -77,8 +77,15 @@ func (bk *Book) ReadCharges(ctx context.Context, query rules.QueryFunc, daily bo
 }
 
 // ReadOwed is the part of ReadCharges that is cheap enough for a year of days. It sets only All, Debts and Warnings,
-// and adds no labels.
-func (bk *Book) ReadOwed(ctx context.Context, query rules.QueryFunc, daily bool) (_ *Charges, err error) {
+// and adds no labels. The charges are daily, and those of open months have only the charged states and no ownership.
+func (bk *Book) ReadOwed(ctx context.Context, query rules.QueryFunc) (*Charges, error) {
+	return bk.readOwed(ctx, query, true, strings.Fields("cluster team model state"), tally.InState(tally.ChargedStates...))
+}
+
+// readOwed takes the labels and the matchers with which it reads the time that is in no statement.
+func (bk *Book) readOwed(
+	ctx context.Context, query rules.QueryFunc, daily bool, by []string, matchers ...string,
+) (_ *Charges, err error) {
 	d := &Charges{unlisted: map[string]bool{}}
 	var billed []tally.Span
 	// PerGPU means that the credential cannot read the sums by team, and so cannot read statements either.
@@ -102,8 +109,9 @@ func (bk *Book) ReadOwed(ctx context.Context, query rules.QueryFunc, daily bool)
 	unbilled := slices.DeleteFunc(bk.Span().Split(bounds), isBilled)
 	seconds := tally.Timeline{}
 	rd := tally.NewReader(ctx, query)
-	by := strings.Fields("cluster team model state ownership")
-	rd.StartSpans(seconds, unbilled, func(d time.Duration) string { return bk.SumOver(ledger.TeamSeconds, d, by) })
+	rd.StartSpans(seconds, unbilled, func(d time.Duration) string {
+		return bk.SumOver(ledger.TeamSeconds, d, by, matchers...)
+	})
 	if d.Warnings, err = rd.Wait(); err != nil {
 		return nil, err
 	}

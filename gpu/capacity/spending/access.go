@@ -12,7 +12,7 @@ import (
 // visibility returns a function that reports whether the credential of ctx may see a team's account.
 func (r *records) visibility(ctx context.Context, query rules.QueryFunc) (func(team string) bool, error) {
 	return tally.WholeTeams(ctx, volumes(r.teams), func(ctx context.Context) (map[string]float64, error) {
-		owed, err := r.book.ReadOwed(ctx, query, true)
+		owed, err := r.book.ReadOwed(ctx, query)
 		if err != nil {
 			return nil, err
 		}

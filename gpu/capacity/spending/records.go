@@ -45,7 +45,7 @@ type usage struct {
 
 // read runs the queries of an overview.
 func (r *records) read(ctx context.Context, query rules.QueryFunc) error {
-	owed, err := r.book.ReadOwed(ctx, query, true)
+	owed, err := r.book.ReadOwed(ctx, query)
 	if err != nil {
 		return err
 	}
