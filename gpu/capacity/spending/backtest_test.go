@@ -75,16 +75,18 @@ func score(m method, accounts []history, elapsed int) float64 {
 }
 
 // coverage returns the share of the projections whose miss is within the error that they state, and within twice that.
+// It leaves out the errors that are scaled up from a short history.
 func coverage(accounts []history) (once, twice float64) {
 	var inOnce, inTwice, all float64
 	for _, h := range accounts {
 		for start := monthDays; start+monthDays <= len(h); start++ {
 			for elapsed := range monthDays {
 				known := h[max(0, start+elapsed-historyDays) : start+elapsed]
-				stated := known.pastError(float64(monthDays - elapsed))
-				if math.IsNaN(stated) {
+				testable := len(known) - daysPerWeek - minTests + 1
+				if isShort := testable < min(monthDays-elapsed, maxTestedDays); isShort {
 					continue
 				}
+				stated := known.pastError(float64(monthDays - elapsed))
 				miss := math.Abs(methods[0].total(known, elapsed) - sum(h[start:start+monthDays]))
 				all++
 				if miss <= stated+halfCent {
