@@ -45,7 +45,8 @@ func TestParseRequest(t *testing.T) {
 			"2026-09-07T00:00:00-03:00 day",
 
 		"range=2026-Q5":      "range must be",
-		"range=2027-Q1":      "start must be in the past",
+		"range=2027-Q1":      "the time range is in the future",
+		"end=2030-01-01":     "the time range is in the future",
 		"range=yesterday":    "range must be",
 		"timezone=Mars":      "timezone must be",
 		"start=monday":       "start: invalid time",

@@ -201,6 +201,9 @@ func (r *Request) parseRange(params url.Values) error {
 		}
 	}
 
+	if params.Get("start") == "" && r.Start.After(r.Now) {
+		return errors.New("the time range is in the future")
+	}
 	if r.End.After(r.Now) {
 		r.End = r.Now
 	}
