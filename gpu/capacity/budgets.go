@@ -190,6 +190,40 @@ func (r *Report) budgetRow(a spending.Account) []any {
 	return append(row, closesGap, a.Reason)
 }
 
+// writeBudgets writes the main columns of the table of budgets, so that a terminal has each account on one line. What
+// accounts have in common goes into the headings.
+func (r *Report) writeBudgets(w *textWriter, t *Table) {
+	var headings []string
+	groups := map[string]*Table{}
+	for _, account := range r.records(budgetsTable) {
+		kind := "team"
+		if account.text("team") == "" {
+			kind = "department"
+		}
+		heading := fmt.Sprintf("%ss, %s, in %s", titleOf(kind), account.text("period"), account.text("unit"))
+		if reason := account.text("reason"); reason != "" {
+			heading += " (" + reason + ")"
+		}
+		if groups[heading] == nil {
+			shown := []string{kind, "status", "runsOut", "budget", "spent", "projected"}
+			isHidden := func(c Column) bool { return !slices.Contains(shown, c.ID) }
+			groups[heading] = &Table{Columns: slices.DeleteFunc(slices.Clone(t.Columns), isHidden)}
+			headings = append(headings, heading)
+		}
+		var row []any
+		for _, c := range groups[heading].Columns {
+			row = append(row, account[c.ID])
+		}
+		groups[heading].Rows = append(groups[heading].Rows, row)
+	}
+	for _, heading := range headings {
+		w.section(heading)
+		w.table(r.textColumns(groups[heading]))
+	}
+	w.paragraph("", t.Omission())
+	w.section("As of " + r.AsOf.Format(tally.TimeFormat) + ". For the projections' errors and waste, use --format=csv.")
+}
+
 func statusOf(a spending.Account) string {
 	switch {
 	case !a.HasBudget():

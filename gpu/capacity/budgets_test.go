@@ -219,7 +219,9 @@ func TestBudgetsInEachFormat(t *testing.T) {
 	assert.NotContains(t, s.request("/?format=text&cluster=east", http.StatusOK), "Budgets")
 
 	s.queries = nil
-	assert.Regexp(t, `55,000.00 +42,500.00`, s.request("/?table=budgets&format=text&width=300", http.StatusOK))
+	text = s.request("/?table=budgets&format=text", http.StatusOK)
+	assert.Regexp(t, `Teams, 2026-Q1, in EUR\n.*\na +at risk +2026-03-30 +55,000.00 +42,500.00 +56,180.00\n`, text)
+	assert.Regexp(t, `Departments, 2026-Q1, in EUR\n.*\nresearch +at risk `, text)
 	for _, expr := range s.queries {
 		assert.Regexp(t, "varve:ledger_(team|team_changed|total|recorded)_seconds", expr)
 	}

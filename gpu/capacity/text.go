@@ -82,7 +82,11 @@ func (r *Report) writeTableAsText(out io.Writer, width int, queries bool) error 
 	}
 	t := *r.Tables[0]
 	t.Warnings = nil // The heading, just above, has them among the report's notes.
-	r.writeTable(w, &t)
+	if t.ID == budgetsTable && t.TotalRows > 0 {
+		r.writeBudgets(w, &t)
+	} else {
+		r.writeTable(w, &t)
+	}
 	_, err := io.WriteString(out, w.String())
 	return err
 }
