@@ -479,6 +479,7 @@ func TestGrowth(t *testing.T) {
 	assert.Contains(t, strings.Join(s.read("table=growth&team=a").Notes, " "), "lacks part of these four weeks")
 	s.run("02-16", "03-16")
 	assert.Empty(t, s.read("table=growth&team=a").Notes)
+	assert.Contains(t, strings.Join(s.read("table=growth&team=a&currency=USD").Notes, " "), "no price is set")
 	assert.Contains(t, s.request("/?table=growth&team=c&department=d", http.StatusBadRequest), "is not in the department")
 	s.selector = `{team="b"}`
 	assert.Empty(t, s.rows("growth", "team=a", columns))

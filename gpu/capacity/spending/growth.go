@@ -59,6 +59,9 @@ func ReadGrowth(
 
 	book.SetPrices(before, book.End.Add(-time.Nanosecond))
 	book.SetPrices(after, book.End.Add(-time.Nanosecond))
+	if !book.IsPriced() {
+		warnings = append(warnings, book.PriceNotes(nil)...)
+	}
 	return rankGrowth(before, after), warnings, nil
 }
 
