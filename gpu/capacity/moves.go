@@ -32,6 +32,10 @@ type quotaTerm struct {
 	hoursByGPUs      map[int]float64 // By the hour's mean use, rounded up.
 }
 
+func newQuotaTerm(quota float64) *quotaTerm {
+	return &quotaTerm{quota: quota, hoursByGPUs: map[int]float64{}}
+}
+
 func (t *quotaTerm) add(hours, gpus float64) {
 	t.hours += hours
 	t.hoursByGPUs[int(math.Ceil(gpus-quotaSlack))] += hours
@@ -74,16 +78,20 @@ type quotaMove struct {
 	gpus             float64
 }
 
-// planMoves gives the largest spare quotas to the largest shortfalls.
-func planMoves(terms map[string]*quotaTerm, waitOf func(team string) float64) (moves []quotaMove) {
+// planMoves gives the largest spare quotas to the largest shortfalls. A team that is short only because of its waste
+// neither gets nor gives.
+func planMoves(teams map[string]*quotaUse, waitOf func(team string) float64) (moves []quotaMove) {
 	var givers, takers []quotaChange
-	for team, t := range terms {
-		if t.hours < minTermHours {
+	for team, use := range teams {
+		held := use.latest
+		if !use.isCurrent || held.hours < minTermHours {
 			continue
 		}
-		if short := t.shortfall(team, waitOf(team)); short.gpus > 0 {
+		hasEnough := held.shortfall(team, waitOf(team)).gpus == 0
+		spare := math.Floor(held.quota + quotaSlack - held.need(rarely))
+		if short := use.withoutWaste.shortfall(team, waitOf(team)); short.gpus > 0 {
 			takers = append(takers, short)
-		} else if spare := math.Floor(t.quota + quotaSlack - t.need(rarely)); spare > 0 {
+		} else if hasEnough && spare > 0 {
 			givers = append(givers, quotaChange{team: team, gpus: spare})
 		}
 	}
@@ -111,23 +119,18 @@ func (b builder) moves() *Table {
 	t := &Table{
 		ID: movesTable, Title: "Quota to move", Rows: [][]any{},
 		Columns: []Column{
-			{ID: "from", Title: "From"}, {ID: "to", Title: "To"}, {ID: "reason", Title: "Which"},
-			{ID: "gpus", Title: "GPUs", Unit: unitCount},
+			{ID: "from", Title: "From"}, {ID: "to", Title: "To"}, {ID: "gpus", Title: "GPUs", Unit: unitCount},
+			{ID: "reason", Title: "Reason"},
 		},
 		Note: fmt.Sprintf("Each giver would have been above its new quota in at most %g%% of the hours since its quota "+
-			"last changed. Moves ignore GPU models and clusters, so check that the receiver can use those GPUs.", 100*rarely),
+			"last changed. No team gets quota for idle or stalled GPUs. Moves ignore GPU models and clusters, so check that "+
+			"the receiver can use those GPUs.", 100*rarely),
 	}
 	if b.SeesSubset() {
 		return t
 	}
-	terms := map[string]*quotaTerm{}
-	for team, use := range b.quotas.teams {
-		if use.isCurrent {
-			terms[team] = use.latest
-		}
-	}
-	for _, m := range planMoves(terms, b.meanWait([]string{"team"}).value) {
-		t.Rows = append(t.Rows, []any{m.from, m.to, m.reason, m.gpus})
+	for _, m := range planMoves(b.quotas.teams, b.meanWait([]string{"team"}).value) {
+		t.Rows = append(t.Rows, []any{m.from, m.to, m.gpus, m.to + " " + m.reason})
 	}
 	return t
 }
@@ -139,7 +142,7 @@ func (r *Report) firstMove() Finding {
 	}
 	m := moves[0]
 	answer := fmt.Sprintf("%s from %s to %s", cliutil.Plural(int(m.number("gpus")), "GPU"), m["from"], m["to"])
-	detail := fmt.Sprintf("%s %s, and %s rarely uses that part of its own.", m["to"], m["reason"], m["from"])
+	detail := fmt.Sprintf("%s, and %s rarely uses that part of its own.", m["reason"], m["from"])
 	if len(moves) > 1 {
 		detail += fmt.Sprintf(" This is the first of %d moves.", len(moves))
 	}

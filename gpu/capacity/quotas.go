@@ -36,11 +36,13 @@ type quotaUse struct {
 	// These cover the hours in which the team had a quota. All but timeAbove are GPU-hours.
 	granted, above, unused, timeAbove float64
 	latest                            *quotaTerm // Nil if the team never had a quota.
+	withoutWaste                      *quotaTerm // Like latest, but leaves out idle and stalled GPUs.
 	isCurrent                         bool       // The team had a quota in the last recorded hour.
 }
 
-// add accounts for the mean number of GPUs that a team held in the recorded part of an hour. quota may be NaN.
-func (u *quotaUse) add(hours, gpus, quota float64) {
+// add accounts for the mean numbers of GPUs that a team held and wasted in the recorded part of an hour. quota may be
+// NaN.
+func (u *quotaUse) add(hours, gpus, wasted, quota float64) {
 	u.gpuHours += hours * gpus
 	u.peak = max(u.peak, gpus)
 	u.isCurrent = !math.IsNaN(quota)
@@ -54,9 +56,10 @@ func (u *quotaUse) add(hours, gpus, quota float64) {
 		u.timeAbove += hours
 	}
 	if u.latest == nil || math.Abs(quota-u.latest.quota) > quotaSlack {
-		u.latest = &quotaTerm{quota: quota, hoursByGPUs: map[int]float64{}}
+		u.latest, u.withoutWaste = newQuotaTerm(quota), newQuotaTerm(quota)
 	}
 	u.latest.add(hours, gpus)
+	u.withoutWaste.add(hours, gpus-wasted)
 }
 
 // quotaSources says where each team's quota comes from, between two dates of the organization file.
@@ -168,10 +171,13 @@ func valuesBy(sums tally.Amounts, label string) map[string]float64 {
 
 // readQuotaHours adds the hours of a span to dst.
 func (r *Request) readQuotaHours(rd *tally.Reader, fleet tally.Scope, span tally.Span, dst *quotaData) error {
-	held, recorded, exported := tally.Timeline{}, tally.Timeline{}, tally.Timeline{}
+	held, wasted, recorded, exported := tally.Timeline{}, tally.Timeline{}, tally.Timeline{}, tally.Timeline{}
 	steps := span.EveryHour()
-	allocated := tally.InState(tally.AllocatedStates...)
-	rd.StartTimeline(held, r.SumOver(ledger.TeamSeconds, time.Hour, []string{"team"}, allocated), steps)
+	inStates := func(states []string) string {
+		return r.SumOver(ledger.TeamSeconds, time.Hour, []string{"team"}, tally.InState(states...))
+	}
+	rd.StartTimeline(held, inStates(tally.AllocatedStates), steps)
+	rd.StartTimeline(wasted, inStates(wastedStates), steps)
 	rd.StartTimeline(recorded, fleet.SumOver(ledger.RecordedSeconds, time.Hour, nil), steps)
 	// A mean does not fall when Kueue misses some scrapes.
 	means := fmt.Sprintf("sum by (queue) (avg_over_time(%s[1h]))", fleet.Selector(allocation.QuotaGPUs))
@@ -189,8 +195,9 @@ func (r *Request) readQuotaHours(rd *tally.Reader, fleet tally.Scope, span tally
 			}
 			dst.hours += length / 3600
 			seconds, queues := valuesBy(held[hour.Unix()], "team"), valuesBy(exported[hour.Unix()], "queue")
+			waste := valuesBy(wasted[hour.Unix()], "team")
 			for team, use := range dst.teams {
-				use.add(length/3600, seconds[team]/length, sources.quotaOf(team, queues, r.Cluster != ""))
+				use.add(length/3600, seconds[team]/length, waste[team]/length, sources.quotaOf(team, queues, r.Cluster != ""))
 			}
 		}
 	}
@@ -226,8 +233,8 @@ func (b builder) quotaTable() *Table {
 		ofQuota("unusedRatio", "Unused share", unitRatio, func(u *quotaUse) float64 { return u.unused / u.granted }),
 		b.meanWait(by),
 	}, use)
-	t.Note = "Use is the GPUs that a team holds. Each hour that the ledger has recorded compares the mean use with the " +
-		"quota of that hour, so shorter peaks do not show. The column of quotas has the latest."
+	t.Note = "The quota shown is the team's latest. Use is the GPUs that the team holds, busy or not. Each hour's mean " +
+		"use is compared with that hour's quota, so shorter peaks do not show."
 	if b.Cluster != "" {
 		t.Note += " The quotas of the organization file are left out, because they are for all clusters together."
 	}

@@ -160,7 +160,9 @@ teams:
 
 func TestQuotaMoves(t *testing.T) {
 	h := newMoves(t)
-	want := []string{"roomy | waiter | 10 | waits at its quota", "bursty | borrower | 3 | runs above its quota"}
+	want := []string{
+		"roomy | waiter | 10 | waiter waits at its quota", "bursty | borrower | 3 | borrower runs above its quota",
+	}
 	report := fetchData[Report](t, h, sinceMonday)
 	require.Equal(t, want, report.lines(movesTable, moveColumns))
 	require.Equal(t, want, fetchData[Report](t, h, sinceMonday+"&table=moves").lines(movesTable, moveColumns))
@@ -176,6 +178,28 @@ func TestQuotaMoves(t *testing.T) {
 	restricted := fetchData[Report](t, h, sinceMonday, matchers...)
 	require.Len(t, restricted.records(quotasTable), 2)
 	require.Empty(t, restricted.records(movesTable))
+}
+
+func TestNoQuotaIsMovedForWaste(t *testing.T) {
+	s := newStore(t)
+	s.during(0, 200, 3600, ledger.RecordedSeconds, "")
+	for _, team := range []struct {
+		name                       string
+		quota, busy, idle, stalled float64
+	}{
+		{name: "roomy", quota: 50, busy: 10, idle: 10}, // It keeps the GPUs that it holds, and can give 30.
+		{name: "hoarder", quota: 8, busy: 2, idle: 8, stalled: 8},
+		{name: "mixed", quota: 8, busy: 11, idle: 20},
+		{name: "waiter", quota: 400, busy: 100, idle: 260}, // It would be the first to give, if it did not wait.
+	} {
+		s.during(0, 200, team.quota, allocation.QuotaGPUs, "queue="+team.name)
+		s.book(0, 200, team.busy, "state=busy team="+team.name)
+		s.book(0, 200, team.idle, "state=idle team="+team.name)
+		s.book(0, 200, team.stalled, "state=stalled team="+team.name)
+		s.wait(team.name, 1)
+	}
+	h := s.quotaHandler("teams: [{from: 2026-01-01, team: roomy, quota: 50}]", 200)
+	require.Equal(t, []string{"roomy | mixed | 3"}, fetchData[Report](t, h, sinceMonday).lines(movesTable, "from to gpus"))
 }
 
 func TestTextIsBrief(t *testing.T) {

@@ -19,7 +19,7 @@ const organization = `teams:
   - {from: 2020-01-01, team: bio, department: research, cost_center: "4200", quota: 16}
   - {from: 2020-01-01, team: robotics, department: products, cost_center: "5100", quota: 8}
   - {from: 2020-01-01, team: speech, department: products, cost_center: "5200", quota: 16}
-  - {from: 2020-01-01, team: recsys, department: products, cost_center: "5300", quota: 16}
+  - {from: 2020-01-01, team: recsys, department: products, cost_center: "5300", quota: 8}
   - {from: 2020-01-01, team: search, department: products, cost_center: "5300", quota: 16}
   - {from: 2020-01-01, team: platform, department: infrastructure, cost_center: "6100", quota: 16}
   - {from: 2020-01-01, team: inference, department: infrastructure, cost_center: "6100", quota: 8}

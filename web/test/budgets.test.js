@@ -42,7 +42,7 @@ function ledgerText() {
 const inTenant = (entries) => entries.map((entry) => ({ from: "2025-01-01", tenant: "anonymous", ...entry }));
 const organization = {
   teams: inTenant([
-    { team: "robotics", department: "research", cost_center: "4711", budget: 15000, per: "month", quota: 8 },
+    { team: "robotics", department: "research", cost_center: "4711", budget: 15000, per: "month", quota: 2 },
     { team: "vision", department: "research", cost_center: "4712", budget_gpu_hours: 40000, per: "quarter", quota: 24 },
     { team: HOSTILE, department: HOSTILE, cost_center: HOSTILE, budget: 1000, per: "year" },
   ]),
@@ -211,7 +211,7 @@ for (const token of ["admin", "robotics"]) {
       const [{ spent }] = await records("budgets", `team=robotics&${period}`);
       await shows(tile(page, "Owed"), money(cost));
       assert.equal((await figures(account(page, "team robotics")))[1], money(spent));
-      assert.deepEqual(await column(card(page, "Quotas"), "Quota"), ["8"]);
+      assert.deepEqual(await column(card(page, "Quotas"), "Quota"), ["2"]);
 
       await page.goto(`./capacity?${period}`);
       await press(page, tile(page, "Budgets").getByRole("link"));

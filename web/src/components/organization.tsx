@@ -94,7 +94,7 @@ function Moves({ report }: { report: Report }) {
           { title: "From", value: (m) => m.from, link: (m) => link(m.from) },
           { title: "To", value: (m) => m.to, link: (m) => link(m.to) },
           { title: "GPUs", unit: "number", value: (m) => m.gpus },
-          { title: "Reason", wrap: true, value: (m) => `${m.to} ${m.reason}` },
+          { title: "Reason", wrap: true, value: (m) => m.reason },
         ]}
       />
     </Card>
