@@ -101,6 +101,10 @@ func TestPurchasePlan(t *testing.T) {
 		require.Contains(t, serve(t, h, http.MethodGet, planForJune+"&format=csv"),
 			"\neast,H100,today,100,122,122,122,22,22,22,26280,578160,578160,578160,0.95,0,28,last month,\n")
 	})
+	t.Run("nothing to buy", func(t *testing.T) {
+		require.Equal(t, "For no queue in 75% of the hours of the week from 2026-06-10, buy nothing: you own 120 and "+
+			"need 83 GPUs (83 to 83).", fetchData[Report](t, h, planForJune+"&share=0.75").Purchase.Summary)
+	})
 	t.Run("misspelled purchase price", func(t *testing.T) {
 		require.Equal(t, []string{`The purchase price of "H10" matches no GPU. The models are A100, H100.`},
 			fetchData[Report](t, h, planForJune+"&purchase_price=H10=30000&purchase_price=9000").Notes)
@@ -154,7 +158,12 @@ func TestPurchasePlanOfOrdinarySites(t *testing.T) {
 			name:  "always full without a queue",
 			gpus:  func(int, int) gpusByState { return gpusByState{"H100 busy": 100} },
 			want:  []string{"H100 | 100 | 100 | 100 | 100 | last month | lower"},
-			notes: []string{"was full in 100% of the last four weeks' hours. No scheduler reports queued GPUs"},
+			notes: []string{"was full for 672 hours of the last four weeks. No scheduler reports queued GPUs"},
+		},
+		{
+			name: "never full without a queue",
+			gpus: func(int, int) gpusByState { return gpusByState{"H100 busy": 90, "H100 free": 10} },
+			want: []string{"H100 | 100 | 90 | 90 | 90 | last month | -"},
 		},
 		{
 			name: "MIG slices, power saving and silent GPUs",

@@ -24,8 +24,8 @@ func (r Request) reportOfPlan(plan *purchase.Plan) *Report {
 func tableOfPlan(plan *purchase.Plan) *Table {
 	t := &Table{
 		ID: purchaseTable, Title: "Purchase plan", Rows: make([][]any, len(plan.Lines)), TotalRows: len(plan.Lines),
-		Note: "Low and high add the largest error that the method has made in its trials on this site's past, equally " +
-			"far ahead. The error is their mean, in GPUs. The latest date that can be planned is " + plan.LatestDate + ".",
+		Note: "Varve has tried the method on this site's past, equally far ahead. Each range allows for the largest miss, " +
+			"and the error is the mean miss in GPUs. The latest date that can be planned is " + plan.LatestDate + ".",
 	}
 	add := func(c Column, cell func(purchase.Line) any) {
 		t.Columns = append(t.Columns, c)

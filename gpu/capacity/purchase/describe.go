@@ -19,36 +19,67 @@ const (
 	minUsualAvailability = 0.9
 )
 
+// total is the sum of some lines.
+type total struct {
+	owned, cost float64
+	needed, buy Range
+}
+
+func totalOf(lines []Line, hasWaste bool) (t total) {
+	for _, l := range lines {
+		if l.HasWaste == hasWaste {
+			t.owned += l.Owned
+			t.cost += l.Cost().Value
+			t.needed = t.needed.plus(l.Needed)
+			t.buy = t.buy.plus(l.Buy())
+		}
+	}
+	return t
+}
+
+// order says what to buy. unit is that of the cost.
+func (t total) order(unit string) string {
+	switch {
+	case t.buy.High == 0:
+		return "nothing"
+	case t.cost > 0: // False for NaN.
+		return fmt.Sprintf("%s for %s %s", t.buy.inGPUs(), tally.FormatMoney(t.cost), unit)
+	}
+	return t.buy.inGPUs()
+}
+
+func (r Range) inGPUs() string {
+	return fmt.Sprintf("%s (%.0f to %.0f)", cliutil.Plural(int(r.Value), "GPU"), r.Low, r.High)
+}
+
 // summarize states the totals of the lines that have a plan.
 func (p *Plan) summarize(currency string) string {
 	planned := slices.DeleteFunc(slices.Clone(p.Lines), func(l Line) bool { return math.IsNaN(l.Needed.Value) })
-	order := func(hasWaste bool) string {
-		var buy Range
-		cost := 0.0
-		for _, l := range planned {
-			if l.HasWaste == hasWaste {
-				buy = Range{buy.Value + l.Buy().Value, buy.Low + l.Buy().Low, buy.High + l.Buy().High}
-				cost += l.Cost().Value
-			}
-		}
-		text := fmt.Sprintf("%s (%.0f to %.0f)", cliutil.Plural(int(buy.Value), "GPU"), buy.Low, buy.High)
-		if cost > 0 { // False for NaN.
-			text += fmt.Sprintf(" for %s %s", tally.FormatMoney(cost), currency)
-			if p.CostPer == "year" {
-				text += " a year"
-			}
-		}
-		return text
+	today, lean := totalOf(planned, true), totalOf(planned, false)
+	unit := currency
+	if p.CostPer == "year" {
+		unit += " a year"
 	}
-	summary := fmt.Sprintf("For no queue in %.6g%% of the hours of the week from %s, buy %s. Without waste, buy %s.",
-		100*p.Share, p.Date, order(true), order(false))
+	summary := fmt.Sprintf("For no queue in %.6g%% of the hours of the week from %s, buy %s",
+		100*p.Share, p.Date, today.order(unit))
+	if today.buy.High == 0 {
+		summary += fmt.Sprintf(": you own %.0f and need %s.", today.owned, today.needed.inGPUs())
+	} else {
+		summary += fmt.Sprintf(". Without waste, buy %s.", lean.order(unit))
+	}
 	if slices.ContainsFunc(planned, func(l Line) bool { return l.IsLowerBound }) {
-		summary += " These are lower bounds."
+		summary += " The plan is a lower bound."
 	}
 	if len(planned) < len(p.Lines) {
 		summary += " Some models have no plan."
 	}
 	return summary
+}
+
+// fullHours counts the hours of the last four weeks in which jobs may have waited for lack of GPUs.
+func (c candidate) fullHours() int {
+	hours := hoursOf(trend.Last(c.days, monthDays))
+	return len(slices.DeleteFunc(hours, func(h hour) bool { return h.allocated < minFull*h.healthy }))
 }
 
 // notes say what the candidate's line lacks or assumes.
@@ -61,11 +92,8 @@ func (c candidate) notes(target int, l Line, isPriced bool) (notes []string) {
 		return notes
 	}
 	if l.IsLowerBound {
-		hours := hoursOf(trend.Last(c.days, monthDays))
-		all := len(hours)
-		full := len(slices.DeleteFunc(hours, func(h hour) bool { return h.allocated < minFull*h.healthy }))
-		note("was full in %.0f%% of the last four weeks' hours. No scheduler reports queued GPUs, so the plan is a "+
-			"lower bound.", 100*float64(full)/float64(all))
+		note("was full for %s of the last four weeks. No scheduler reports queued GPUs, so the plan is a lower bound.",
+			cliutil.Plural(c.fullHours(), "hour"))
 	}
 	if l.Availability < minUsualAvailability {
 		note("was unhealthy, cordoned, drained or powered down for %.0f%% of the time. The plan assumes that this goes on.",

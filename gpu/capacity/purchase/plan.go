@@ -46,13 +46,15 @@ type Line struct {
 	// Error is the mean absolute error, in GPUs, that Method has made in Trials past plans with the same horizon.
 	Method        string
 	Error, Trials float64
-	IsLowerBound  bool // No scheduler reports the queue.
+	IsLowerBound  bool // The pool has been full, and no scheduler reports the queue.
 }
 
 // Range is a figure with its range.
 type Range struct{ Value, Low, High float64 }
 
 func (r Range) apply(f func(float64) float64) Range { return Range{f(r.Value), f(r.Low), f(r.High)} }
+
+func (r Range) plus(o Range) Range { return Range{r.Value + o.Value, r.Low + o.Low, r.High + o.High} }
 
 // Buy returns the GPUs that are lacking.
 func (l Line) Buy() Range {
@@ -203,7 +205,7 @@ func (c candidate) lines(target int, share, price float64) []Line {
 	complete := func(l *Line, demand []trend.Day) {
 		e := estimatePeak(demand, target-demand[len(demand)-1].Index, share)
 		l.Availability = healthy / observed
-		l.IsLowerBound = !slices.ContainsFunc(recent, func(h hour) bool { return h.hasQueue })
+		l.IsLowerBound = c.fullHours() > 0 && !slices.ContainsFunc(recent, func(h hour) bool { return h.hasQueue })
 		l.Method, l.Trials = e.method, float64(e.trials)
 		if healthy == 0 { // No number of such GPUs would do.
 			return
