@@ -30,7 +30,13 @@ func (b builder) organizationTables() []*Table {
 	}
 	chargeback := b.byPlacement(chargebackTable, billing.DepartmentLabel, billing.CostCenterLabel, "team")
 	chargeback.Note = "A team that has moved has a row for each of its departments and cost centers."
+	departments.Warnings = b.charges.UnlistedNotes()
 	return []*Table{departments, chargeback}
+}
+
+func (t *Table) showsDepartments() bool {
+	isDepartment := func(c Column) bool { return c.ID == billing.DepartmentLabel }
+	return t.ID == focusTable || slices.ContainsFunc(t.Columns, isDepartment)
 }
 
 // byPlacement is like the table of teams, for labels that only the charges have. Nobody owes the time without a team,

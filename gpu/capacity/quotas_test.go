@@ -202,6 +202,17 @@ func TestNoQuotaIsMovedForWaste(t *testing.T) {
 	require.Equal(t, []string{"roomy | mixed | 3"}, fetchData[Report](t, h, sinceMonday).lines(movesTable, "from to gpus"))
 }
 
+func TestUnlistedTeamsAreNamedOnlyBesideDepartments(t *testing.T) {
+	h := newMoves(t)
+	for params, want := range map[string]bool{
+		"": false, "&table=quotas": false, "&table=moves": false,
+		"&all=true": true, "&table=teams": true, "&table=departments": true, "&table=focus": true,
+	} {
+		text := serve(t, h, http.MethodGet, sinceMonday+"&format=text"+params)
+		require.Equal(t, want, strings.Contains(text, "These teams have time without a department"), params)
+	}
+}
+
 func TestTextIsBrief(t *testing.T) {
 	h := newMoves(t)
 	text := func(params string) string { return serve(t, h, http.MethodGet, "/?range=10d&format=text"+params) }

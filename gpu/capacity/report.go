@@ -182,6 +182,9 @@ func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, erro
 			return nil, series.Errorf(series.Invalid, "%w", err)
 		}
 		report.Tables = []*Table{t}
+		if t.showsDepartments() {
+			report.Notes = append(report.Notes, d.charges.UnlistedNotes()...)
+		}
 	}
 	for _, t := range report.Tables {
 		t.IsEstimate = r.IsEstimate

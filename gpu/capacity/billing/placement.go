@@ -141,13 +141,14 @@ func (all placements) place(seconds tally.Amounts, unlisted map[string]bool) {
 	}
 }
 
-// OrganizationNotes names the teams that the organization file lacks, and the file's names that match nothing, which
-// are often misspelled.
+// UnlistedNotes names the teams that the organization file lacks.
+func (c *Charges) UnlistedNotes() []string { return describeUnlisted(c.unlisted) }
+
+// OrganizationNotes lists the organization file's names that match nothing, which are often misspelled.
 func (bk *Book) OrganizationNotes(charges *Charges) []string {
-	notes := describeUnlisted(charges.unlisted)
 	// The file also has teams that this report does not see, and that its reader may not know of.
 	if bk.SeesSubset() || bk.Cluster != "" {
-		return notes
+		return nil
 	}
 	last := bk.End.Add(-time.Nanosecond)
 	inLedger := map[string]bool{}
@@ -163,7 +164,7 @@ func (bk *Book) OrganizationNotes(charges *Charges) []string {
 			unused = append(unused, team.Name)
 		}
 	}
-	return slices.Concat(notes,
+	return slices.Concat(
 		listNames("These teams of the organization file have no GPU time in this time range", unused),
 		listNames("These departments have a budget, but the organization file puts no team in them",
 			bk.Organization.DepartmentsWithoutTeams(last)))
