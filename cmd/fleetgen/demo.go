@@ -139,7 +139,7 @@ The history is complete (after %.0f s). Now you can also find out:
 
   What did last week's failures cost, and which node should be drained?
   What does the team robotics owe for last month?
-  Which team overspends its budget? Projections appear in a few minutes, once no hour is provisional.
+  Which team overspends its budget?
 
 Open Capacity, or run: %s capacity --range=last-week --url=%s
 `
@@ -251,7 +251,6 @@ func (d *demoRun) writeHistory(ctx context.Context) error {
 	if err := demo.WriteAll(ctx, d.bucket, demoTenant, d.Past(), d.recordWithProgress); err != nil {
 		return err
 	}
-	// This comes first, because nothing is projected while the hours below are computed again.
 	if err := d.setBudgets(ctx); err != nil {
 		slog.Warn("failed to set the budgets", "err", err) // For example, further flags may require a token.
 	}
