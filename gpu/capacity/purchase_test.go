@@ -98,6 +98,9 @@ func TestPurchasePlan(t *testing.T) {
 		require.Equal(t, "2026-06-17", report.Purchase.LatestDate)
 		require.Empty(t, report.Notes)
 		require.Contains(t, serve(t, h, http.MethodGet, planForJune+"&format=text&width=200"), summary)
+		text := serve(t, h, http.MethodGet, planForJune+"&format=text")
+		require.Regexp(t, `\nH100 +today +100 +122 +22 +22 +22 +578,160.00\n`, text)
+		require.Equal(t, 1, strings.Count(text, "MODEL"), "the table has one part")
 		require.Contains(t, serve(t, h, http.MethodGet, planForJune+"&format=csv"),
 			"\neast,H100,today,100,122,122,122,22,22,22,26280,578160,578160,578160,0.95,0,28,last month,\n")
 	})

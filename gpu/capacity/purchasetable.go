@@ -63,3 +63,24 @@ func tableOfPlan(plan *purchase.Plan) *Table {
 	text("bound", func(l purchase.Line) string { return map[bool]string{true: "lower"}[l.IsLowerBound] })
 	return t
 }
+
+// narrowPlan keeps the columns of a plan that fit a terminal.
+func narrowPlan(t Table) Table {
+	shown := []string{"model", "waste", "owned", "needed", "buy", "buyLow", "buyHigh", "cost"}
+	const clusterColumn = 0
+	if slices.ContainsFunc(t.Rows, func(row []any) bool { return row[clusterColumn] != t.Rows[0][clusterColumn] }) {
+		shown = append(shown, "cluster")
+	}
+	narrow := Table{ID: t.ID, Title: t.Title, TotalRows: t.TotalRows, Rows: make([][]any, len(t.Rows))}
+	narrow.Note = "Low and high allow for the method's largest miss on this site's past. " +
+		"For all figures, use --format=csv."
+	for i, c := range t.Columns {
+		if slices.Contains(shown, c.ID) {
+			narrow.Columns = append(narrow.Columns, c)
+			for k, row := range t.Rows {
+				narrow.Rows[k] = append(narrow.Rows[k], row[i])
+			}
+		}
+	}
+	return narrow
+}

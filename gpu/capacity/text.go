@@ -77,10 +77,11 @@ func (r *Report) writeBrief(out io.Writer, width int, queries bool) error {
 func (r *Report) writeTableAsText(out io.Writer, width int, queries bool) error {
 	w := &textWriter{width: width, showQueries: queries}
 	r.writeHeading(w)
+	t := *r.Tables[0]
 	if r.Purchase != nil {
 		w.section(r.Purchase.Summary)
+		t = narrowPlan(t)
 	}
-	t := *r.Tables[0]
 	t.Warnings = nil // The heading, just above, has them among the report's notes.
 	if t.ID == budgetsTable && t.TotalRows > 0 {
 		r.writeBudgets(w, &t)
