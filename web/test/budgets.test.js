@@ -177,6 +177,14 @@ uiTest("a finding leads to the quotas and their moves", { path: `capacity?${NOVE
   assert.deepEqual(await column(page, "GPUs"), [String(move.gpus)]);
   const quotas = (await records("quotas", NOVEMBER)).filter((q) => q.quota !== null).map((q) => String(q.quota));
   assert.deepEqual(await column(card(page, "Quotas"), "Quota"), quotas);
+  const marked = card(page, "Quotas").locator("tr:has(.badge)");
+  assert.deepEqual(await column(marked, "Team"), ["robotics"]);
+
+  await page.setViewportSize({ width: 390, height: 800 });
+  for (const title of ["From", "To"]) {
+    const label = page.locator(`td[data-title="${title}"]`).evaluate((td) => getComputedStyle(td, "::before").content);
+    assert.match(await label, new RegExp(title));
+  }
 });
 
 uiTest("a purchase plan", { path: `capacity?tab=plan&${NOVEMBER}`, statuses: [400] }, async (page) => {

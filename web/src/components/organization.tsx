@@ -1,8 +1,9 @@
 // The parts of a report that come from the organization file, apart from budgets: departments and quotas.
 import type { ComponentChildren } from "preact";
 import { type Labels, useSession } from "../lib/api";
+import { format } from "../lib/format";
 import { href, param, withParams } from "../lib/url";
-import { Card, Notice } from "./layout";
+import { Badge, Card, Notice } from "./layout";
 import { Download, type Report, type Row, TableCard, recordsOf, tableOf, targetsOf } from "./report";
 import { Table } from "./table";
 
@@ -55,9 +56,24 @@ export function Departments({ report }: { report: Report }) {
 
 export const hasQuotas = (report: Report) => tableOf(report, "quotas").rows.length > 0;
 
-export const QuotaCard = ({ report }: { report: Report }) => (
-  <TableCard id="quotas" report={report} overrides={{ quota: { bar: "muted" }, use: { bar: "busy" } }} />
-);
+export function QuotaCard({ report }: { report: Report }) {
+  const render = (row: Row) => {
+    const [{ quota, use }] = recordsOf<{ quota: number | null; use: number }>({
+      ...tableOf(report, "quotas"),
+      rows: [row],
+    });
+    // The figures are compared as they are shown.
+    const isAbove = quota !== null && use > quota && format(use) !== format(quota);
+    return (
+      <>
+        {isAbove && <Badge tone="warning">above quota</Badge>} {format(use)}
+      </>
+    );
+  };
+  return (
+    <TableCard id="quotas" report={report} overrides={{ quota: { bar: "muted" }, use: { bar: "busy", render } }} />
+  );
+}
 
 export function Quotas({ report }: { report: Report }) {
   const restricted = useSession().matchers.length > 0;
