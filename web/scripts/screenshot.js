@@ -9,7 +9,6 @@ const pictures = {
   job: { path: `workload?${new URLSearchParams({ cluster, team, workload, range: "3h" })}`, height: 960 },
   fleet: { path: "?range=6h", height: 1220 },
   capacity: { path: "capacity?range=last-month", height: 900 },
-  budgets: { path: "capacity?tab=budgets", height: 900 },
 };
 
 const browser = await launchBrowser();
