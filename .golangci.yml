@@ -1,7 +1,7 @@
 version: "2"
 
 run:
-  build-tags: [dedupelabels, disable_grpc_modules, stdlibjson, invariants]
+  build-tags: [dedupelabels, disable_grpc_modules, invariants]
 
 linters:
   default: none

@@ -2,9 +2,9 @@ SHELL := /bin/bash
 GO ?= go
 # Every target, and every binary that a test builds, uses these settings, so that each dependency is compiled once.
 # dedupelabels interns label strings, which halves the memory per series. disable_grpc_modules drops the GCS client's
-# xDS support, which Varve does not use, and stdlibjson a JSON library that is slow to compile. The code also works
-# without the tags. Debug information slows the compiler down, and the linker would only strip it.
-export GOFLAGS := $(GOFLAGS) -trimpath -gcflags=all=-dwarf=false -tags=dedupelabels,disable_grpc_modules,stdlibjson
+# xDS support, which Varve does not use. The code also works without the tags. Debug information slows the compiler
+# down, and the linker would only strip it.
+export GOFLAGS := $(GOFLAGS) -trimpath -gcflags=all=-dwarf=false -tags=dedupelabels,disable_grpc_modules
 export CGO_ENABLED := 0
 # Tests add a tag to that list; see pkg/invariants. It is in the environment, so that the servers they build get it too.
 WITH_INVARIANTS := env GOFLAGS='$(GOFLAGS),invariants'
@@ -16,7 +16,7 @@ LDFLAGS := -s -w -X main.version=$(VERSION)
 PLATFORMS ?= linux/amd64 linux/arm64 darwin/amd64 darwin/arm64
 IMAGE ?= varve
 GOVULNCHECK_VERSION := v1.11.0
-GOLANGCI_LINT_VERSION := v2.15.0
+GOLANGCI_LINT_VERSION := v2.16.0
 GOLANGCI_LINT := .tools/golangci-lint-$(GOLANGCI_LINT_VERSION)
 GREMLINS_VERSION := v0.6.0
 GREMLINS := .tools/gremlins-$(GREMLINS_VERSION)
@@ -45,11 +45,11 @@ build: ui ## Build bin/varve and bin/fleetgen.
 
 # The next build of Varve embeds the web UI.
 .PHONY: ui
-ifeq ($(shell command -v npm >/dev/null && node -p 'parseInt(process.versions.node) >= 20' 2>/dev/null),true)
+ifeq ($(shell command -v npm >/dev/null && node -p 'parseInt(process.versions.node) >= 26' 2>/dev/null),true)
 ui: web/dist/index.html
 else
 ui:
-	@echo "Skipping the web UI, which needs Node.js 20 or later and npm."
+	@echo "Skipping the web UI, which needs Node.js 26 or later and npm."
 endif
 
 web/dist/index.html: web/node_modules/.package-lock.json web/scripts/build.js $(shell find web/src)

@@ -1,14 +1,14 @@
 # Builds an image with varve and fleetgen and no shell. Run from the repository root:
 #   docker build -f deploy/Dockerfile -t varve .
 # The build stages run natively and cross-compile, so that building for another platform needs no emulator.
-FROM --platform=$BUILDPLATFORM node:22-bookworm-slim AS ui
+FROM --platform=$BUILDPLATFORM node:26-bookworm-slim AS ui
 WORKDIR /src
 COPY web web
 RUN cd web && npm ci && node scripts/build.js
 COPY scripts/licenses.sh scripts/
 RUN scripts/licenses.sh npm /out/licenses
 
-FROM --platform=$BUILDPLATFORM golang:1.26-bookworm AS build
+FROM --platform=$BUILDPLATFORM golang:1.27-bookworm AS build
 WORKDIR /src
 COPY go.mod go.sum ./
 RUN go mod download
@@ -16,7 +16,7 @@ COPY . .
 COPY --from=ui /src/web/dist web/dist
 ARG VERSION=dev
 ARG TARGETARCH
-ENV CGO_ENABLED=0 GOARCH=$TARGETARCH GOFLAGS="-trimpath -tags=dedupelabels,disable_grpc_modules,stdlibjson"
+ENV CGO_ENABLED=0 GOARCH=$TARGETARCH GOFLAGS="-trimpath -tags=dedupelabels,disable_grpc_modules"
 RUN go build -ldflags "-s -w -X main.version=${VERSION}" -o /out/ ./cmd/varve ./cmd/fleetgen \
     && scripts/licenses.sh go /out/licenses \
     && mkdir /out/data

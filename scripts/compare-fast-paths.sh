@@ -4,7 +4,7 @@
 # Usage: scripts/compare-fast-paths.sh [ROUNDS]
 set -euo pipefail
 cd "$(dirname "$0")/../querier"
-export CGO_ENABLED=0 GOFLAGS='-trimpath -gcflags=all=-dwarf=false -tags=dedupelabels,disable_grpc_modules,stdlibjson'
+export CGO_ENABLED=0 GOFLAGS='-trimpath -gcflags=all=-dwarf=false -tags=dedupelabels,disable_grpc_modules'
 rounds=${1:-5}
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT

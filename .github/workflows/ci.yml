@@ -13,7 +13,7 @@ jobs:
   ci:
     runs-on: ubuntu-latest
     # scripts/tools.sh takes Prometheus 2 from Debian 12 and needs root to update the package index.
-    container: golang:1.26-bookworm
+    container: golang:1.27-bookworm
     timeout-minutes: 90
     env:
       GOTOOLCHAIN: auto
@@ -21,7 +21,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-node@v4
         with:
-          node-version: 20
+          node-version: 26
       # The container's user does not own the checkout, which would make Go's VCS stamping fail.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: .ci/run

@@ -17,7 +17,7 @@ jobs:
     runs-on: ubuntu-latest
     # scripts/tools.sh takes Prometheus 2 from Debian 12 and needs root to update the package index.
     container:
-      image: golang:1.26-bookworm
+      image: golang:1.27-bookworm
       options: --privileged # The fault tests create network namespaces and mount small disks.
     timeout-minutes: 360
     env:
@@ -34,5 +34,5 @@ jobs:
           init-shell: none
       - uses: actions/setup-node@v4
         with:
-          node-version: 20
+          node-version: 26
       - run: .ci/nightly ${{ matrix.targets }}

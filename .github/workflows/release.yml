@@ -37,7 +37,7 @@ jobs:
           cache: false # Build releases from source alone.
       - uses: actions/setup-node@v4
         with:
-          node-version: 22
+          node-version: 26
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
