@@ -138,9 +138,9 @@ func TestSystemdReport(t *testing.T) {
 		requireReport(t, reports)
 	})
 	t.Run("a link is not replaced", func(t *testing.T) {
-		require.NoError(t, os.Symlink(root+"/ca.crt", root+"/link"))
+		require.NoError(t, os.Symlink(root+"/target", root+"/link"))
 		out, err := s.run([]string{"capacity", "--output-file=" + root + "/link"}, env...)
-		require.Error(t, err)
-		require.Contains(t, out, "is not a regular file")
+		require.NoError(t, err, out)
+		require.Contains(t, string(readFile(t, root+"/target")), "GPU capacity")
 	})
 }

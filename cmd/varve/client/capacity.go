@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io"
 	"net/url"
-	"os"
 	"path/filepath"
 	"slices"
 	"strconv"
@@ -17,7 +16,6 @@ import (
 	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/gpu/capacity"
 	"github.com/varvedb/varve/pkg/cliutil"
-	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/httpapi"
 )
 
@@ -134,25 +132,17 @@ func (c *capacityCmd) Run(e cli.Env) error {
 	if c.File == "" || c.File == "-" {
 		return c.print(e)
 	}
-	path := strings.ReplaceAll(c.File, "{date}", e.Now().Format(time.DateOnly))
-	// The file is replaced, which must not happen to a link such as /dev/stdout.
-	previous, err := os.Lstat(path)
-	exists := err == nil
-	if exists && !previous.Mode().IsRegular() {
-		return fmt.Errorf("--output-file: %s is not a regular file", path)
-	}
+	// The report is buffered, because opening a link truncates its target.
 	var report bytes.Buffer
 	e.Stdout = &report
 	if err := c.print(e); err != nil {
 		return err
 	}
-	if err := disk.WriteFile(path, report.Bytes()); err != nil {
-		return fmt.Errorf("--output-file: %w", err)
-	}
-	if exists { // A private file of bills must stay private.
-		return os.Chmod(path, previous.Mode().Perm())
-	}
-	return nil
+	path := strings.ReplaceAll(c.File, "{date}", e.Now().Format(time.DateOnly))
+	return writeOutput(e.Stdout, path, func(w io.Writer) error {
+		_, err := report.WriteTo(w)
+		return err
+	})
 }
 
 func (c *capacityCmd) print(e cli.Env) error {

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"io"
 	"math"
-	"os"
 	"path/filepath"
 	"strings"
 	"time"
@@ -114,7 +113,7 @@ func (c *exportCmd) exportFile(e cli.Env, cfg exporter.Config) error {
 			table.Resolution = res.Width
 		}
 	}
-	return c.writeOutput(e, func(w io.Writer) error { return exporter.RunTable(e.Ctx, cfg, table, w) })
+	return writeOutput(e.Stdout, c.Output, func(w io.Writer) error { return exporter.RunTable(e.Ctx, cfg, table, w) })
 }
 
 func tableFormats() map[string]exporter.Format {
@@ -124,7 +123,7 @@ func tableFormats() map[string]exporter.Format {
 // exportOpenMetrics ends the output with "# EOF" unless the export was aborted. Corrupt blocks do not abort it.
 func (c *exportCmd) exportOpenMetrics(e cli.Env, cfg exporter.Config) error {
 	var corruption error
-	err := c.writeOutput(e, func(w io.Writer) error {
+	err := writeOutput(e.Stdout, c.Output, func(w io.Writer) error {
 		target := exporter.NewOpenMetricsTarget(w)
 		err := exporter.Run(e.Ctx, cfg, target)
 		if err != nil && series.KindOf(err) != series.Corrupt {
@@ -134,31 +133,6 @@ func (c *exportCmd) exportOpenMetrics(e cli.Env, cfg exporter.Config) error {
 		return target.Close()
 	})
 	return errors.Join(err, corruption)
-}
-
-// writeOutput calls write and then moves its output into place, so that a failed export leaves no incomplete file and
-// keeps an earlier one. Standard output, pipes, devices and links are written directly.
-func (c *exportCmd) writeOutput(e cli.Env, write func(io.Writer) error) error {
-	if c.Output == "-" {
-		return write(e.Stdout)
-	}
-	name := filepath.Join(filepath.Dir(c.Output), fmt.Sprintf(".%s.%d.tmp", filepath.Base(c.Output), os.Getpid()))
-	if info, err := os.Lstat(c.Output); err == nil && !info.Mode().IsRegular() {
-		name = c.Output
-	}
-	file, err := os.Create(name)
-	if err != nil {
-		// Unwrap drops the PathError, which would name the temporary file.
-		return fmt.Errorf("create %s: %w", c.Output, errors.Unwrap(err))
-	}
-	if name == c.Output {
-		return errors.Join(write(file), file.Close())
-	}
-	defer os.Remove(name)
-	if err := errors.Join(write(file), file.Sync(), file.Close()); err != nil {
-		return err
-	}
-	return os.Rename(name, c.Output)
 }
 
 func (c *exportCmd) config(now time.Time) (cfg exporter.Config, err error) {
