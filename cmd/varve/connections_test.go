@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/pkg/remotewrite"
@@ -51,7 +52,9 @@ func TestWritesGoOnDuringAFloodOfHeaders(t *testing.T) {
 			write(fmt.Sprint("during", i), "close") // The next write needs a new connection.
 		}
 	}
-	grown := liveMemory() - before
-	t.Logf("the flood takes %d KiB", grown>>10)
-	require.Less(t, grown, s.flags.memory.connections)
+	// A connection that has just been closed keeps its memory until its goroutine runs. The wait must be shorter than the
+	// timeout for headers, which would end the flood.
+	require.EventuallyWithT(t, func(c *assert.CollectT) {
+		assert.Less(c, liveMemory()-before, s.flags.memory.connections)
+	}, 5*time.Second, 100*time.Millisecond)
 }

@@ -194,12 +194,18 @@ departments:
 		}
 		return got
 	}
-	require.Eventually(t, func() bool {
-		if s.now.Before(hour.Add(30 * time.Minute)) {
-			s.setTime(s.now.Add(time.Minute))
-		}
-		return s.values("count(varve:team_spend)", hour) == "3"
-	}, time.Minute, 60*time.Millisecond)
+	// A step starts to record its hour only once the hour before is done, so the clock must not run ahead of that.
+	awaitSamples := func(of time.Time) {
+		require.Eventually(t, func() bool {
+			if s.now.Before(of.Add(55 * time.Minute)) {
+				s.setTime(s.now.Add(time.Minute))
+			}
+			return s.values("count(varve:team_spend)", of) == "3"
+		}, 5*time.Minute, 250*time.Millisecond)
+	}
+	awaitSamples(hour.Add(-time.Hour))
+	s.setTime(hour.Add(time.Minute))
+	awaitSamples(hour)
 	require.Equal(t, teams, recorded("varve:team_spend", "team"))
 	require.Equal(t, departments, recorded("varve:department_spend", "department"))
 	october := recorded(`varve:team_bill{period="2099-10",statement="1"}`, "team")
