@@ -90,7 +90,7 @@ func (s *limitedServer) requireServed(conn net.Conn) {
 func TestConnectionFloodsAffectOnlyTheirClient(t *testing.T) {
 	large := "Host: x\r\nPadding: " + strings.Repeat("x", 110_000) + "\r\n"
 	var fields strings.Builder
-	for i := range 10_000 {
+	for i := range http.DefaultMaxHeaderValueCount - 1 { // net/http itself refuses more.
 		fmt.Fprintf(&fields, "%x:\r\n", i)
 	}
 	const flood = 400
@@ -102,7 +102,7 @@ func TestConnectionFloodsAffectOnlyTheirClient(t *testing.T) {
 		{"silent", "", 1e6, 256},
 		{"too many for the open files", "", 50, 50},
 		{"unfinished headers", "GET / HTTP/1.1\r\n" + large, 1e6, 70},
-		{"unfinished short fields", "GET / HTTP/1.1\r\n" + fields.String(), 1e6, 10},
+		{"unfinished short fields", "GET / HTTP/1.1\r\n" + fields.String(), 1e6, 87},
 		{"unread body", "POST / HTTP/1.1\r\nContent-Length: 9\r\n" + large + "\r\n", 1e6, 70},
 		{"waiting with a token", "GET /wait HTTP/1.1\r\nToken: reader\r\n" + large + "\r\n", 1e6, 70},
 		{"idle with a token", "GET / HTTP/1.1\r\nHost: x\r\nToken: reader\r\n\r\n", 1e6, 256},
