@@ -715,7 +715,7 @@ uiTest("a restricted token", { token: "", statuses: [400, 401, 403] }, async (pa
   await visit("Capacity", card(page, "Teams"), "robotics");
   await visit("robotics", card(page, "Workloads"), "notebook");
   await visit("Suspects", page.locator("main"), "You do not have access to the suspect nodes");
-  await visit("Alerts", page.locator("main"), "Of your workloads");
+  await visit("Alerts", page.locator("main"), "Of your spend, your workloads");
   assert.doesNotMatch(await page.locator("main").innerText(), /GPULost/); // It is about another GPU of its node.
   await visit("Status", card(page, "Members"), "You do not have access");
   await page.goto("./team?team=vision");
