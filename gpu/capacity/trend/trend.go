@@ -8,7 +8,7 @@ import (
 )
 
 const (
-	// A line is fitted to at most FitDays, and to at least minFitDays.
+	// FitDays is the most days to which a line is fitted, and minFitDays the least.
 	FitDays    = 91
 	minFitDays = 14
 	// MinDays is the shortest history that leaves room for trials after the first fit.
