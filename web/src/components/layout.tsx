@@ -136,29 +136,44 @@ export function Facts({ facts }: { facts: Record<string, ComponentChildren> }) {
   );
 }
 
-/** Shows the result of a load with its warnings, or why there is none. what completes "Could not load". */
-export function Loaded<T>(props: { load: Load<T>; what: string; children: (data: T) => ComponentChildren }) {
-  const { data, error, warnings, loading, retry } = props.load;
-  if (error && !loading) {
-    return error.status === 403 ? (
-      <Notice>
-        <b>You do not have access to {props.what}.</b> <span class="muted">{error.message}</span>
-      </Notice>
-    ) : (
-      <Notice tone="bad">
-        <b>Could not load {props.what}.</b> <span>{error.message}</span> <button onClick={retry}>Retry</button>
-      </Notice>
-    );
-  }
+interface LoadedProps<T> {
+  load: Load<T>;
+  /** Completes "Could not load". */
+  what: string;
+  /** Whether the user has changed the text that the load has run, such as a query, and has yet to run the new one. */
+  edited?: boolean;
+  children: (data: T) => ComponentChildren;
+}
+
+/** Shows the result of a load with its warnings, or why there is none. It marks a result of earlier inputs. */
+export function Loaded<T>({ load, what, edited, children }: LoadedProps<T>) {
+  const { data, error, warnings, loading, outdated } = load;
+  const isMarked = edited || outdated;
+  const notices = warnings.filter((w) => !isUnheard(w)).map((warning) => <Notice tone="warning">{warning}</Notice>);
+  const content = () => {
+    if (error && !loading) return <LoadError {...{ error, what }} onRetry={load.retry} />;
+    return data === undefined ? <div class="skeleton" /> : children(data);
+  };
   return (
-    <div class="loaded" aria-busy={loading}>
-      {warnings
-        .filter((warning) => !isUnheard(warning))
-        .map((warning) => (
-          <Notice tone="warning">{warning}</Notice>
-        ))}
-      {data === undefined ? <div class="skeleton" /> : props.children(data)}
+    <div class={isMarked ? "loaded outdated" : "loaded"} aria-busy={loading}>
+      {isMarked && (
+        <span class="badge warning mark">Outdated: {edited ? "run the edited text" : "loading the new result"}</span>
+      )}
+      {!error && notices}
+      {content()}
     </div>
+  );
+}
+
+function LoadError({ error, what, onRetry }: { error: Error & { status?: number }; what: string; onRetry(): void }) {
+  return error.status === 403 ? (
+    <Notice>
+      <b>You do not have access to {what}.</b> <span class="muted">{error.message}</span>
+    </Notice>
+  ) : (
+    <Notice tone="bad">
+      <b>Could not load {what}.</b> <span>{error.message}</span> <button onClick={onRetry}>Retry</button>
+    </Notice>
   );
 }
 

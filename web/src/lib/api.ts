@@ -167,8 +167,13 @@ export interface Load<T> {
   error?: Error & { status?: number };
   warnings: string[];
   loading: boolean;
+  /** Whether data belongs to earlier inputs and an earlier URL. A refresh of the same view outdates nothing. */
+  outdated: boolean;
   retry(): void;
 }
+
+/** What a run of useLoad has yielded, with the key of its inputs and the URL at which it began. */
+type Outcome<T> = Pick<Load<T>, "data" | "error" | "warnings"> & { key?: string; url?: string };
 
 /**
  * Runs load whenever the JSON form of its inputs changes, and cancels the previous run. A slow load can pass
@@ -176,19 +181,20 @@ export interface Load<T> {
  */
 export function useLoad<T>(load: (api: Client, preview: (data: T) => void) => Promise<T>, inputs: unknown[]): Load<T> {
   const [attempt, setAttempt] = useState(0);
-  const [state, setState] = useState<{ key?: string; data?: T; error?: Error; warnings: string[] }>({ warnings: [] });
+  const [state, setState] = useState<Outcome<T>>({ warnings: [] });
   const key = JSON.stringify([inputs, attempt]);
+  const url = location.href;
   useEffect(() => {
     const controller = new AbortController();
     const api = new Client(controller.signal);
     const finish = (result: { data?: T; error?: Error }) => {
-      if (!controller.signal.aborted) setState({ key, warnings: [...api.warnings], ...result });
+      if (!controller.signal.aborted) setState({ key, url, warnings: [...api.warnings], ...result });
     };
     const preview = (data: T) => {
       if (controller.signal.aborted) return;
       setState((shown) => {
         const isComplete = shown.data && shown.key; // Only finish sets the key.
-        return isComplete ? shown : { data, warnings: [] };
+        return isComplete ? shown : { data, url, warnings: [] };
       });
     };
     load(api, preview).then(
@@ -197,7 +203,9 @@ export function useLoad<T>(load: (api: Client, preview: (data: T) => void) => Pr
     );
     return () => controller.abort();
   }, [key]);
-  return { ...state, loading: state.key !== key, retry: () => setAttempt((n) => n + 1) };
+  const loading = state.key !== key;
+  const outdated = loading && state.data !== undefined && state.url !== url;
+  return { ...state, loading, outdated, retry: () => setAttempt((n) => n + 1) };
 }
 
 export const escapeRegex = (text: string) => text.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&");
