@@ -293,7 +293,7 @@ func aggregateQueries(rng *rand.Rand, step time.Duration) (queries []string) {
 	for _, function := range []string{
 		"", "absent", "absent_over_time", "avg_over_time", "changes", "count_over_time", "delta", "first_over_time",
 		"increase", "last_over_time", "max_over_time", "min_over_time", "present_over_time", "rate", "resets",
-		"sum_over_time",
+		"sum_over_time", "ts_of_first_over_time", "ts_of_last_over_time",
 	} {
 		for _, text := range irregularMetrics {
 			if strings.HasPrefix(function, "absent") {

@@ -102,7 +102,7 @@ func windowQuery(rng *rand.Rand, metric string) string {
 	host := pick(rng, "Hostname", "hostname")
 	call := func() string {
 		function := pick(rng, "rate", "rate", "increase", "delta", "avg_over_time", "sum_over_time", "count_over_time",
-			"first_over_time", "last_over_time", "present_over_time")
+			"first_over_time", "last_over_time", "present_over_time", "ts_of_first_over_time", "ts_of_last_over_time")
 		window := pick(rng, "30s", "1m", "5m", "5m1ms", "10m15s", "30m30s", "31m", "2h", "2h30s", "5h", "1d", "1d30s")
 		matchers := pick(rng, "", "", "", `cluster="a",`, `gpu!="1",`)
 		if isDCGM {

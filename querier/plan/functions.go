@@ -46,6 +46,8 @@ var rangeFuncs = map[string]Traits{
 	"sum_over_time": {
 		Columns: columns{encoding.Sum}, Estimable: true, Proportional: true, FoldsThreshold: true, IgnoresTimes: true,
 	},
+	"ts_of_first_over_time": {Columns: deltaColumns, Estimable: true, NeedsAllPoints: true},
+	"ts_of_last_over_time":  {Columns: deltaColumns, Estimable: true, NeedsAllPoints: true},
 
 	"irate":              {Counter: true},
 	"mad_over_time":      {Sorts: true},
@@ -54,8 +56,7 @@ var rangeFuncs = map[string]Traits{
 	"stdvar_over_time":   {IgnoresTimes: true},
 
 	"absent_over_time": {}, "deriv": {}, "double_exponential_smoothing": {}, "idelta": {}, "integral": {},
-	"predict_linear": {}, "ts_of_first_over_time": {}, "ts_of_last_over_time": {}, "ts_of_max_over_time": {},
-	"ts_of_min_over_time": {},
+	"predict_linear": {}, "ts_of_max_over_time": {}, "ts_of_min_over_time": {},
 }
 
 // TraitsOf returns the traits of a Window.Func, which may also be an instant selector or its timestamp.

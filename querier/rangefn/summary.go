@@ -49,7 +49,12 @@ var summaryFuncs = map[string]SummaryFunc{
 	"present_over_time": func(*downsample.Summary, Range) (float64, bool) { return 1, true },
 	"resets":            func(s *downsample.Summary, _ Range) (float64, bool) { return s.Resets, true },
 	"sum_over_time":     func(s *downsample.Summary, _ Range) (float64, bool) { return s.Sum, true },
+
+	"ts_of_first_over_time": func(s *downsample.Summary, _ Range) (float64, bool) { return inSeconds(s.FirstTime), true },
+	"ts_of_last_over_time":  func(s *downsample.Summary, _ Range) (float64, bool) { return inSeconds(s.LastTime), true },
 }
+
+func inSeconds(ms int64) float64 { return float64(ms) / 1000 }
 
 // extrapolated returns a function for the delta, or the increase of a counter, extrapolated to the range.
 func extrapolated(counter, perSecond bool) SummaryFunc {
