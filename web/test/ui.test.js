@@ -882,7 +882,7 @@ uiTest("an empty store", {}, async (page) => {
   }
   for (const path of ["node?node=x", "gpu?uuid=x", "workload?workload=x"]) {
     await page.goto(`./${path}&tenant=new`);
-    await shows(page.locator("main"), /not in the inventory|held no GPUs/);
+    await shows(page.locator("main"), /not in the inventory|no workload of this name held GPUs/);
   }
 });
 

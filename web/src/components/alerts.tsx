@@ -1,6 +1,6 @@
 // Shows the alerts and faults of a GPU, a node, a rack or a workload.
 import { useState } from "preact/hooks";
-import { type Episode, formatEpisode, formatLength, loadEpisodes } from "../lib/alerts";
+import { type Episode, formatLength, formatTimes, loadEpisodes } from "../lib/alerts";
 import { type Load, type Sample, selector, useLoad, useSession } from "../lib/api";
 import { formatTime, plural } from "../lib/format";
 import { groupBy, trueFirst } from "../lib/math";
@@ -15,8 +15,8 @@ import { Markdown } from "./markdown";
 import type { Scope } from "./panels";
 import { ExternalNote, SilenceButton, SilenceNote } from "./silences";
 
-export const useEpisodes = ({ labels, window }: Scope, time = window.end) =>
-  useLoad((api) => loadEpisodes(api, labels, window, time), [labels, window, time, useNow()]);
+export const useEpisodes = ({ labels, window }: Scope) =>
+  useLoad((api) => loadEpisodes(api, labels, window), [labels, window, useNow()]);
 
 export const firingOf = (episodes: Load<Episode[]>) =>
   episodes.data?.filter((e) => e.activeNow && e.labels.alertname).map((e) => e.labels) ?? [];
@@ -235,7 +235,7 @@ function Occurrence(episode: Episode) {
     <div class="occurrence">
       {subject && <a href={subject.link}>{subject.name}</a>}
       <span>
-        {formatEpisode(episode)}
+        {formatTimes(episode)}
         {end > start && ` (${formatLength(episode)})`}
       </span>
       {activeNow && <ExternalNote alerts={[labels]} />}

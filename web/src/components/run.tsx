@@ -27,7 +27,7 @@ import type { Workload } from "../lib/workload";
 import { Card, Loaded, Notice, Swatch, Tile } from "./layout";
 import { LossChart } from "./timeline";
 
-const spanOf = (run: Run) => formatSpan(parseTime(run.start), hasEnded(run) ? parseTime(run.end) : undefined);
+export const spanOf = (run: Run) => formatSpan(parseTime(run.start), hasEnded(run) ? parseTime(run.end) : undefined);
 
 const timeOf = (window: Window) => ({ start: window.end - window.range, end: window.end });
 

@@ -4,7 +4,8 @@ import { type Client, type Sample, selector, useLoad } from "../lib/api";
 import { type Unit, format, isoTime } from "../lib/format";
 import { faultName, ledger } from "../lib/model";
 import { loadRunbook } from "../lib/runbook";
-import { HOUR, YEAR, clock, formatDuration, formatLookback, withLastStep } from "../lib/time";
+import { type Over, loadSpans } from "../lib/spans";
+import { YEAR, clock, formatDuration, formatLookback, makeWindow } from "../lib/time";
 import { Dialog, Loaded } from "./layout";
 
 const identity = {
@@ -28,16 +29,18 @@ const peaks: [title: string, name: string, unit?: Unit][] = [
 
 const MAX_EVENTS = 50;
 
-/** Returns a line for each XID and fault in the range, the latest first. Those of one kind and hour count once. */
+/** Returns a line for each XID and fault in the range, the latest first. */
 async function loadEvents(api: Client, match: string, range: number, end: number) {
-  const starts = (name: string) =>
-    `max by (xid, reason) (max_over_time(varve:gpu_${name}_timestamp_seconds${match}[1h]))`;
-  const window = withLastStep({ range, step: HOUR, end, live: false });
-  const series = await api.queryRange(`${starts("xid")} or ${starts("fault")}`, window);
+  const starts = (over: Over) =>
+    ["xid", "fault"]
+      .map((name) => `max by (xid, reason) (${over(`varve:gpu_${name}_timestamp_seconds${match}`)})`)
+      .join(" or ");
+  const spans = await loadSpans(api, { samples: starts, starts }, makeWindow(range, end, end));
   const runbook = await loadRunbook(api);
-  const lines = series.flatMap(({ labels, values }) => {
+  const lines = spans.map(({ labels, start, first, mayHaveBreaks }) => {
     const meaning = labels.xid ? `: ${runbook.xid(labels.xid)?.meaning.replace(/\s+/g, " ")}` : "";
-    return [...new Set(values)].flatMap((time) => (time ? `${isoTime(time)}  ${faultName(labels)}${meaning}` : []));
+    const time = start ? isoTime(start) : `${isoTime(first)} or earlier`;
+    return `${time}  ${faultName(labels)}${mayHaveBreaks ? ", possibly repeated" : ""}${meaning}`;
   });
   return [...new Set(lines)].sort().reverse();
 }

@@ -1,18 +1,7 @@
 // The history of the alerts and faults of a GPU, a node, a rack or a workload.
 //
-// The queries here return a series for each alert or fault. Its value is the Unix time at which that began, or 1 if
-// the start was not recorded. Each series is cut into spans, one for each occurrence, and a span with a name and a
-// severity is an episode.
-import {
-  type Client,
-  type Labels,
-  type Matchers,
-  type Sample,
-  type Series,
-  also,
-  matchingWords,
-  selector,
-} from "./api";
+// A span of an alert's or a fault's series, with a name and a severity, is an episode.
+import { type Client, type Labels, type Matchers, type Sample, also, matchingWords, selector } from "./api";
 import { formatSpan } from "./format";
 import { groupBy } from "./math";
 import {
@@ -23,52 +12,68 @@ import {
   faultName,
   firingAlerts,
   nearby,
-  overStep,
   severityOf,
   withStart,
 } from "./model";
-import { HOUR, MINUTE, type Window, clock, formatAge, steps, withLastStep } from "./time";
+import {
+  LOOKBACK,
+  type Over,
+  type Records,
+  type Span,
+  isStartOf,
+  isTime,
+  loadExtents,
+  loadSpans,
+  overHours,
+} from "./spans";
+import { MINUTE, type Window, clock, formatAge } from "./time";
 
-/** A time in which an alert fired, or a GPU had a fault. */
-export interface Episode {
-  labels: Labels;
-  name: string;
-  severity: Severity;
+/** When something was, as far as that is known. */
+export interface Times {
   /** When its condition began, which for an alert includes the time in which it was pending. */
   start: number;
   /** When it was first seen, if its start is unknown. start is then only an estimate, for charts and sorting. */
   startedBefore?: number;
   end: number;
-  /** Whether it lasts at the time that the page shows. */
+  /** Whether it lasts at the end of the page's time range. */
   ongoing: boolean;
   /** Whether it lasts at present, whatever time the page shows. Only then is it called firing, or can be silenced. */
   activeNow: boolean;
+  mayHaveBreaks?: boolean;
 }
 
-type Span = Omit<Episode, "name" | "severity">;
-
-/** Returns an expression whose values are times of start, given a function that makes a selector cover a step. */
-type Query = (over?: (series: string) => string) => string;
-
-/** Returns the episodes of a window and of the present, the latest first. time decides which are ongoing. */
-export function loadEpisodes(api: Client, labels: Matchers, window: Window, time: number) {
-  // Steps that are finer than a chart's keep episodes apart. The API allows 11,000, which suits only a few GPUs.
-  const maxSteps = labels.uuid || labels.node ? 10_500 : 1500;
-  return readEpisodes(api, (over) => query(labels, over), window, time, maxSteps);
+/** A time in which an alert fired, or a GPU had a fault. */
+export interface Episode extends Times {
+  labels: Labels;
+  name: string;
+  severity: Severity;
 }
 
-/** Says when an episode was, as in "since 02:10 GMT" or "before 02:15 to 02:40 GMT". */
-export function formatEpisode({ start, startedBefore, end, ongoing, activeNow }: Episode) {
+/** Returns the episodes of a window and of the present, the latest first. */
+export async function loadEpisodes(api: Client, labels: Matchers, window: Window) {
+  const entries = LEDGER + selector(labels);
+  const past = recordsOf(labels, overHours("max", entries, window));
+  const spans = loadSpans(api, past, window, labels.uuid || labels.node ? undefined : MAX_HOURS);
+  const own = spans.then((spans) => whileHeld(api, spans, entries, window));
+  return toEpisodes(api, own, recordsOf(labels, entries), window);
+}
+
+/** Says when something was, as in "since 02:10 GMT" or "before 02:15 to 02:40 GMT". */
+export function formatTimes({ start, startedBefore, end, ongoing, activeNow, mayHaveBreaks }: Times) {
   const span = formatSpan(startedBefore ?? start, activeNow ? undefined : end, startedBefore ? "before " : "");
-  return ongoing && !activeNow ? `${span} or later` : span;
+  return span + (ongoing && !activeNow ? " or later" : "") + (mayHaveBreaks ? ", possibly with breaks" : "");
 }
 
-/** Says how long an episode has lasted, which is a lower bound unless both of its ends are known. */
-export function formatLength({ start, startedBefore, end, ongoing, activeNow }: Episode) {
-  const endsLater = ongoing && !activeNow;
+/** Says how long something has lasted, which is a lower bound unless both of its ends are known. */
+export function formatLength({ start, startedBefore, end, ongoing, activeNow, mayHaveBreaks }: Times) {
   const length = formatAge(end - (startedBefore ?? start));
-  return startedBefore || endsLater ? `at least ${length}` : length;
+  if (mayHaveBreaks) return `spread over ${length}`;
+  if (startedBefore || (ongoing && !activeNow)) return `at least ${length}`;
+  return activeNow ? `${length} so far` : length;
 }
+
+/** The longest range in which the alerts of many GPUs are first read by the hour, and not by the day. */
+const MAX_HOURS = 750;
 
 /** The most distinct alerts of one severity in the history of the fleet. */
 const MAX_FLEET_ALERTS = 300;
@@ -77,17 +82,17 @@ const MAX_FLEET_ALERTS = 300;
 export async function loadFleetEpisodes(api: Client, words: string[], window: Window) {
   const names = ["alertname", "severity", "cluster", "rack", "node", "uuid", "team", "department", "workload"];
   const read = async (severity: string) => {
-    const all: Query = (over) => {
-      const firing = matchingWords(words, names, severity, (match) => firingAlerts(match, over));
-      return withStart(severity, firing, over);
-    };
-    const latest = all((series) => `max_over_time(${series}[${window.range}s] @ ${window.end})`);
+    const firing = (over: Over) => matchingWords(words, names, severity, (match) => firingAlerts(match, over));
+    const all = alertRecords(severity, firing);
+    const latest = all.starts((series) => overHours("max", series, window));
     const [count] = await api.query(`count(${latest})`, window.end);
     if (!count) return [];
-    if (count.value <= MAX_FLEET_ALERTS) return readEpisodes(api, all, window, window.end, 1500);
-    api.warnings.add(`Only the latest ${MAX_FLEET_ALERTS} alerts of each severity are listed. Filter to see others.`);
-    const limited: Query = (over) => `${all(over)} and topk(${MAX_FLEET_ALERTS}, ${latest})`;
-    return readEpisodes(api, limited, window, window.end, 300);
+    let records = all;
+    if (count.value > MAX_FLEET_ALERTS) {
+      api.warnings.add(`Only the latest ${MAX_FLEET_ALERTS} alerts of each severity are listed. Filter to see others.`);
+      records = extend(all, () => `and topk(${MAX_FLEET_ALERTS}, ${latest})`);
+    }
+    return toEpisodes(api, loadSpans(api, records, window, MAX_HOURS), records, window);
   };
   // Each severity has its own limit, so that a flood of minor alerts cannot hide a critical one.
   const parts = await Promise.all(
@@ -99,107 +104,100 @@ export async function loadFleetEpisodes(api: Client, words: string[], window: Wi
     .sort((a, b) => b.start - a.start);
 }
 
-async function readEpisodes(api: Client, query: Query, window: Window, time: number, maxSteps: number) {
-  const step = [MINUTE, 5 * MINUTE, HOUR].find((step) => window.range / step <= maxSteps) ?? window.step;
-  const fine = withLastStep({ ...window, step });
-  const over = (series: string) => overStep(fine)(series, "max");
+/** Completes the spans of a window with what the records show at its end and at present. */
+async function toEpisodes(api: Client, past: Promise<Span[]>, records: Required<Records>, window: Window) {
   const now = window.live ? window.end : clock();
-  const [past, shown, present = shown] = await Promise.all([
-    api.queryRange(query(over), fine),
-    api.query(query(), time),
-    time === now ? undefined : api.query(query(), now),
+  const starts = records.starts((series) => series);
+  const [spans, shown, present = shown] = await Promise.all([
+    past,
+    api.query(starts, window.end),
+    window.live ? undefined : api.query(starts, now),
   ]);
 
-  const times = steps(fine);
-  const seen = past.flatMap((series) => spans(series, times, step));
-
-  // Mark the spans that the instant queries have also found. What only they have found gets a span of its own.
-  const bySeries = groupBy(seen, (span) => JSON.stringify(span.labels));
+  // What only an instant query has found gets a span of its own.
+  const bySeries = groupBy(spans, (span) => selector(span.labels));
   const spanOf = ({ labels, value }: Sample, at: number) => {
-    const key = JSON.stringify(labels);
-    const known = bySeries.get(key) ?? [];
+    const known = bySeries.get(selector(labels)) ?? [];
     // An alert that has fired since 01:00 continues a span that the window cuts off at 02:00. One since 03:00 is new.
-    const continues = (s: Span) => (isTime(value) ? value <= s.end : at <= s.end + step);
-    const found = known.findLast((s) => s.start <= at && continues(s));
-    if (found) {
-      learnStart(found, value, at);
-      return found;
-    }
-    const added = { labels, start: at, startedBefore: at, end: at, ongoing: false, activeNow: false };
-    learnStart(added, value, at);
-    bySeries.set(key, [...known, added]);
-    return added;
+    const found = known.findLast((s) => (isTime(value) ? isStartOf(s, value) : at <= s.last + LOOKBACK));
+    const span = found ?? { labels, first: at, last: at };
+    if (!found) bySeries.set(selector(labels), [...known, span]);
+    if (isTime(value) && value <= span.first) span.start ??= value;
+    return span;
   };
-  for (const sample of shown.filter((s) => s.value)) spanOf(sample, time).ongoing = true;
-  for (const sample of present.filter((s) => s.value)) spanOf(sample, now).activeNow = true;
+  const ongoing = new Set(shown.filter((s) => s.value).map((s) => spanOf(s, window.end)));
+  const active = new Set(present.filter((s) => s.value).map((s) => spanOf(s, now)));
 
-  const episodes = [...bySeries.values()].flat().map((span) => toEpisode(span, window, time, now));
-  const isInWindow = (e: Episode) => e.start <= window.end && (e.ongoing || e.end >= window.end - window.range);
-  const visible = episodes.filter((e) => e.activeNow || isInWindow(e));
+  const episodes = [...bySeries.values()].flat().map((span) =>
+    toEpisode(span.labels, {
+      start: span.start ?? span.first,
+      startedBefore: span.start ? undefined : span.first,
+      end: active.has(span) ? now : Math.min(span.last, window.end),
+      ongoing: ongoing.has(span) || (span.first <= window.end && span.last > window.end),
+      activeNow: active.has(span),
+      mayHaveBreaks: span.mayHaveBreaks,
+    }),
+  );
+  const visible = episodes.filter((e) => e.activeNow || e.ongoing || e.end >= window.end - window.range);
   return withoutSymptoms(visible).sort((a, b) => b.start - a.start);
 }
 
 /** The labels tell what a span is: an alert has an alertname, a fault has a reason, and a harmless XID has neither. */
-function toEpisode(span: Span, window: Window, time: number, now: number): Episode {
-  const { labels, start, end, ongoing, activeNow } = span;
+function toEpisode(labels: Labels, times: Times): Episode {
   const name = labels.alertname ?? faultName(labels);
   if (!labels.alertname && !labels.reason) {
     // The exporter repeats a harmless XID for a long time, but it is a single event.
-    return { labels, name, severity: "info", start, end: start, ongoing: false, activeNow: false };
+    return { ...times, labels, name, severity: "info", end: times.start, ongoing: false, activeNow: false };
   }
   const faultSeverity = labels.reason === "missing" ? "warning" : "critical";
-  const severity = labels.alertname ? severityOf(labels) : faultSeverity;
-  const lastSeen = Math.max(start, end, ongoing ? time : 0);
-  return { ...span, name, severity, end: activeNow ? now : Math.min(window.end, lastSeen) };
+  return { ...times, labels, name, severity: labels.alertname ? severityOf(labels) : faultSeverity };
 }
 
+/** match selects at least the alerts that firing returns. */
+const alertRecords = (match: string, firing: (over: Over) => string): Required<Records> => ({
+  samples: (over) => `max without (alertstate) (${firing(over)})`,
+  starts: (over) => withStart(match, firing(over), over),
+});
+
+/** Appends an operator and its right side to both expressions. */
+const extend = ({ samples, starts }: Required<Records>, rest: (over: Over) => string): Required<Records> => ({
+  samples: (over) => `${samples(over)} ${rest(over)}`,
+  starts: (over) => `${starts(over)} ${rest(over)}`,
+});
+
 /**
- * Returns the expression of what concerns some GPUs. Each value is a time of start. ALERTS exists only where the ruler
+ * Returns the records of what concerns some GPUs, given their entries in the ledger. ALERTS exists only where the ruler
  * has run live, so this adds the faults, which the model also computes for imports.
  */
-function query(labels: Matchers, over = (series: string) => series) {
-  const gpus = over(LEDGER + selector(labels));
+function recordsOf(labels: Matchers, entries: string) {
   const { cluster, rack, node, uuid } = labels;
   const place = selector({ cluster, rack, node, uuid });
   const harmless = `varve:gpu_xid_timestamp_seconds${also(place, 'class!~"node|reset"')}`;
-  const faults = [FAULT + place, harmless].map(
-    (series) => `max by (cluster, rack, node, gpu, uuid, reason, xid) (${over(series)}) and on (uuid) ${gpus}`,
-  );
-  return [withStart(nearby(labels), alertsOf(labels, gpus, over), over), ...faults]
-    .map((expr) => `(${expr})`)
-    .join(" or ");
+  const ofGPUs = (series: string) =>
+    `or (max by (cluster, rack, node, gpu, uuid, reason, xid) (${series}) and on (uuid) ${entries})`;
+  const alerts = alertRecords(nearby(labels), (over) => alertsOf(labels, entries, over));
+  return extend(alerts, (over) => `${ofGPUs(over(FAULT + place))} ${ofGPUs(over(harmless))}`);
 }
 
-/** Tells a time of start from the value 1 of an alert whose start was not recorded. */
-const isTime = (value: number) => value > 1;
-
-/** Applies a sample to a span whose start is unknown. The sample either has the start, or is an upper bound of it. */
-function learnStart(span: Span, value: number, at: number) {
-  if (span.startedBefore === undefined) return;
-  if (isTime(value)) {
-    span.start = value;
-    span.startedBefore = undefined;
-  } else {
-    span.startedBefore = Math.min(span.startedBefore, at);
-  }
+/** Returns the labels that an alert or a fault shares with the entries of its GPUs, as in alertsOf. */
+function levelOf({ uuid, node, rack, workload }: Labels) {
+  if (uuid) return "uuid";
+  if (node) return "cluster, node";
+  if (rack) return "cluster, rack";
+  return workload ? "cluster, team, workload" : "cluster";
 }
 
-/** Divides a series wherever its time of start changes or, if it has none, at its gaps. */
-function spans({ labels, values }: Series, times: number[], step: number) {
-  const all: Span[] = [];
-  values.forEach((value, i) => {
-    if (!value) return;
-    const last = all.at(-1);
-    const continues = isTime(value) ? last && value <= last.end : values[i - 1];
-    const at = times[i];
-    if (!continues) {
-      all.push({ labels, start: at - step + MINUTE, startedBefore: at, end: at, ongoing: false, activeNow: false });
-    }
-    const span = all.at(-1)!;
-    span.end = at;
-    learnStart(span, value, at);
+/** Drops the spans from before a subject's first entry or after its last, such as a node's alert after a job's end. */
+async function whileHeld(api: Client, spans: Span[], entries: string, window: Window) {
+  const levels = [...groupBy(spans, (span) => levelOf(span.labels))].map(async ([by, spans]) => {
+    const keyOf = ({ labels }: Span) => JSON.stringify(by.split(", ").map((name) => labels[name]));
+    const held = new Map((await loadExtents(api, entries, by, window)).map((extent) => [keyOf(extent), extent]));
+    return spans.filter((span) => {
+      const extent = held.get(keyOf(span));
+      return extent && span.first <= extent.last && span.last >= extent.first;
+    });
   });
-  return all;
+  return (await Promise.all(levels)).flat();
 }
 
 /** How far apart the starts of a fault and of what it causes can be. */

@@ -148,7 +148,7 @@ const ALERT_LABELS = "alertname, severity, cluster, rack, node, gpu, uuid, xid, 
  */
 export function firingAlerts(match: string, over = (series: string) => series) {
   const firing = also(match, 'alertstate="firing"');
-  const copies = `group by (alertstate, ${ALERT_LABELS}) (${over(`ALERTS_FOR_WORKLOAD${firing}`)})`;
+  const copies = `max by (alertstate, ${ALERT_LABELS}) (${over(`ALERTS_FOR_WORKLOAD${firing}`)})`;
   return `(${over(`ALERTS${firing}`)} or on (${ALERT_LABELS}) ${copies})`;
 }
 

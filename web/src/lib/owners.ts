@@ -43,5 +43,5 @@ export async function findWorkloads(api: Client, { cluster, team, workload }: La
     const found = all.filter((s) => s.labels.workload === workload || isJob(s.labels));
     if (found.length) return { found, range };
   }
-  return { found: [], range: window.range };
+  return { found: [], range: Math.max(window.range, longest) };
 }

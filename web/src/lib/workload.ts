@@ -1,4 +1,5 @@
 // Queries of a workload's page. Only those for small workloads return a time series for each GPU.
+import type { Times } from "./alerts";
 import { type Client, type Labels, type Matchers, type Series, type Value, selector } from "./api";
 import { groupBy, sum, trueFirst } from "./math";
 import {
@@ -13,7 +14,8 @@ import {
   overStep,
   reading,
 } from "./model";
-import { HOUR, MINUTE, type Window, formatDuration, parseTime, steps, withLastStep } from "./time";
+import { LOOKBACK, type Span, loadExtents, loadSpans } from "./spans";
+import { HOUR, MINUTE, type Window, formatDuration, parseTime, withLastStep } from "./time";
 import { appendPrices, search } from "./url";
 
 /** The states in which utilization says nothing. A stalled GPU even reports 100%. */
@@ -80,52 +82,53 @@ async function loadUsage(api: Client, labels: Labels, window: Window, members: M
 /** Returns what a workload has held and done in a window, or null if it held nothing. */
 export async function loadWorkload(api: Client, labels: Labels, window: Window) {
   const match = selector(labels);
-  const stepped = withLastStep(window);
   const by = "state, failed_node, failure";
   const highest = (name: string) => overLast(window.range)(`varve:workload_${name}${match}`, "max");
-  const [history, current, seconds, joules, serving] = await Promise.all([
-    api.queryRange(`group by (${by}) (${overStep(window)(`varve:ledger_workload_seconds${match}`, "sum")})`, stepped),
-    api.query(`group by (${by}) (varve:ledger_workload_seconds${match})`, window.end),
+  const entries = `varve:ledger_workload_seconds${match}`;
+  const waiting = `varve:ledger_workload_seconds${selector({ ...labels, state: WAITING })}`;
+  const [[held], spans, current, seconds, joules, serving] = await Promise.all([
+    loadExtents(api, entries, "", window),
+    loadSpans(api, { samples: (over) => `max by (${by}) (${over(waiting)})` }, window),
+    api.query(`group by (${by}) (${entries})`, window.end),
     api.query(ledger("workload_seconds", match, by, window.range), window.end),
     api.query(ledger("gpu_joules", match, "", window.range), window.end),
     api.query(`${highest("replicas")} > 1 or ${highest("waiting_requests")}`, window.end),
   ]);
-  if (!seconds.length || !history.length) return null;
+  if (!seconds.length || !held) return null;
 
-  const times = steps(stepped);
-  const timeOf = (step: number) => Math.min(times[step], window.end);
-  const active = times.flatMap((_, i) => (history.some((s) => s.values[i] !== null) ? i : []));
-  const last = timeOf(active.at(-1)!);
-  const sameWait = (a: Labels) => (b: { labels: Labels }) => JSON.stringify(a) === JSON.stringify(b.labels);
-  const waits = history
-    .filter((s) => WAITING.includes(s.labels.state as State))
-    .map(({ labels, values }) => {
-      // Find the last run of steps in this state. For [1, null, 1, 1, null], start is 2 and end is 3.
-      const end = values.findLastIndex((v) => v !== null);
-      const start = values.findLastIndex((v, i) => i < end && v === null) + 1;
-      return {
-        labels,
-        start: times[start] - window.step,
-        end: timeOf(end),
-        earlier: start === 0 || values.some((v, i) => i < start && v !== null),
-        ongoing: current.some(sameWait(labels)),
-        hours: seconds.find(sameWait(labels))?.value! / HOUR,
-      };
-    });
-  const members = await loadMembers(api, labels, window, last);
+  const timesOf = ({ first, last, interval = MINUTE, mayHaveBreaks }: Span, ongoing: boolean): Times => ({
+    start: first - interval, // A sample of the ledger books the interval before it.
+    // Only an earlier entry shows that it began here, and was not cut off by the window or by retention.
+    startedBefore: first <= held.first ? first : undefined,
+    end: Math.min(last, window.end),
+    ongoing,
+    activeNow: ongoing && window.live,
+    mayHaveBreaks,
+  });
+  const waits = [...groupBy(spans, (span) => selector(span.labels))].map(([key, spans]) => {
+    const isSame = (s: { labels: Labels }) => selector(s.labels) === key;
+    const [latest, ...earlier] = spans.toReversed();
+    return {
+      ...timesOf(latest, current.some(isSame)),
+      labels: latest.labels,
+      earlier: earlier.map((span) => timesOf(span, false)),
+      hours: seconds.find(isSame)?.value! / HOUR,
+    };
+  });
+  const recorded = timesOf(held, current.length > 0);
+  const members = await loadMembers(api, labels, window, recorded.end);
   const stall = waits.find((wait) => wait.labels.state === "stalled");
-  const lastProgress = stall && (await loadLastProgress(api, labels, window, stall.end));
+  const lastProgress = stall && (await loadLastProgress(api, labels, stall.end));
   return {
     window,
-    first: times[active[0]] - window.step,
-    last,
+    /** From its first entry in the ledger to its last. */
+    recorded,
     lastProgress,
     waits: waits.sort((a, b) => b.end - a.end),
     hours: (state: State) => sum(seconds.map((s) => (s.labels.state === state ? s.value : 0))) / HOUR,
     energy: joules[0]?.value / JOULES_PER_KWH,
     /** A service's replicas do not work in step, so one may rightly do less than the others. */
     isService: serving.length > 0,
-    running: current.length > 0,
     members,
     nodes: [...new Set(members.map((m) => m.labels.node ?? ""))],
     usage: await loadUsage(api, labels, window, members),
@@ -135,8 +138,8 @@ export async function loadWorkload(api: Client, labels: Labels, window: Window) 
 export type Workload = NonNullable<Awaited<ReturnType<typeof loadWorkload>>>;
 
 /** Returns when a workload that was stalled at some time had last worked, by its steps or else by its GPUs. */
-async function loadLastProgress(api: Client, labels: Labels, window: Window, time: number) {
-  const over = (series: string) => overStep(window)(series, "max");
+async function loadLastProgress(api: Client, labels: Labels, time: number) {
+  const over = (series: string) => overLast(LOOKBACK)(series, "max");
   const stopped = over(`varve:run_stop_timestamp_seconds${selector(labels)}`);
   const spinning = over('varve:gpu_activity_timestamp_seconds{activity="spinning"}');
   const own = `${spinning} and on (cluster, namespace, workload) ${over(SHARE + selector(labels))}`;
@@ -157,7 +160,7 @@ async function loadMembers(api: Client, labels: Labels, window: Window, last: nu
   const match = selector(labels);
   const read = async (query: string, time: number) =>
     new Map((await api.query(query, time)).map((s) => [s.labels.uuid, s.value]));
-  const recent = overLast(Math.max(STRAGGLER_TIME, window.step));
+  const recent = overLast(STRAGGLER_TIME);
   const slow = `varve:gpu_slow_clock_ratio${match}`;
   const samples = (series: string) => `sum by (uuid) (${recent(series, "count")})`;
   const overall = overLast(window.range);

@@ -298,10 +298,10 @@ function Layout(props: Moment & Parts) {
   );
 }
 
-function RackLayout({ totals, map, workloads, time, window }: Moment & Parts) {
+function RackLayout({ totals, map, workloads, window }: Moment & Parts) {
   const { cluster, rack } = currentFilter();
   const scope = { labels: { cluster, rack }, window };
-  const episodes = useEpisodes(scope, time);
+  const episodes = useEpisodes(scope);
   return (
     <MarksContext value={marksOf(episodes.data)}>
       <AlertBanner load={episodes} window={untilShown(window)} />

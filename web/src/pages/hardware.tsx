@@ -38,18 +38,8 @@ import {
 } from "../lib/model";
 import { loadNodeStatus } from "../lib/outages";
 import { pick } from "../lib/silences";
-import {
-  HOUR,
-  type Window,
-  YEAR,
-  formatDuration,
-  formatLookback,
-  setWindow,
-  steps,
-  useNow,
-  useWindow,
-  withLastStep,
-} from "../lib/time";
+import { type Over, loadSpans } from "../lib/spans";
+import { type Window, YEAR, formatDuration, formatLookback, setWindow, useNow, useWindow } from "../lib/time";
 import { param } from "../lib/url";
 
 /** Loads the GPUs that have the labels at the end of the window. */
@@ -146,6 +136,7 @@ function NodeFailures({ labels, window }: Scope) {
     [labels, window.end],
   );
   if (!load.error && !load.data?.rows.length) return null;
+  const stillOpen = window.live ? "Ongoing" : `After ${formatTime(window.end)}`;
   return (
     <Card title="Failures" note={`In the ${formatLookback(load.data?.range)} up to the end of this time range`}>
       <Loaded load={load} what="the node's failures">
@@ -161,7 +152,7 @@ function NodeFailures({ labels, window }: Scope) {
                 render: (f) => formatTime(f.start),
                 link: (f) => links.failure(f.labels.failure),
               },
-              { title: "To", value: (f) => f.end, render: (f) => (f.ongoing ? "Ongoing" : formatTime(f.end)) },
+              { title: "To", value: (f) => f.end, render: (f) => (f.ongoing ? stillOpen : formatTime(f.end)) },
               { title: "Cause", wrap: true, value: (f) => f.labels.cause },
             ]}
           />
@@ -291,19 +282,15 @@ function Identity({ labels, window }: Scope) {
 }
 
 function Failures({ labels, window }: Scope) {
-  const counts = `sum_over_time(varve:ledger_gpu_failures${selector(labels)}[1h])`;
-  const query = `group by (cluster, node, reason, failure) (${counts})`;
+  const events = `varve:ledger_gpu_failures${selector(labels)}`;
   const load = useLoad(
     async (api) => {
       const range = await api.lookback(YEAR);
-      const past = withLastStep({ ...window, range, step: HOUR });
-      const times = steps(past);
-      const rows = (await api.queryRange(query, past))
-        .flatMap((s) => s.values.flatMap((v, i) => (v ? { labels: s.labels, hour: times[i] - HOUR } : [])))
-        .sort((a, b) => b.hour - a.hour);
-      return { range, rows };
+      const samples = (over: Over) => `max by (cluster, node, reason, failure) (${over(events)})`;
+      const spans = await loadSpans(api, { samples }, { ...window, range });
+      return { range, rows: spans.sort((a, b) => b.first - a.first) };
     },
-    [query, window.end],
+    [events, window.end],
   );
   const restricted = useSession().matchers.length > 0;
   const note = `In the ${formatLookback(load.data?.range)} up to the end of this time range, in any node`;
@@ -318,11 +305,9 @@ function Failures({ labels, window }: Scope) {
             empty={restricted ? "None that your credential may see." : "None."}
             columns={[
               {
-                title: "In the hour from",
-                value: (f) => f.hour,
-                render: (f) => (
-                  <a href={links.gpu(labels as Labels, around(f.hour, f.hour + HOUR))}>{formatTime(f.hour)}</a>
-                ),
+                title: "Recorded",
+                value: (f) => f.first,
+                render: (f) => <a href={links.gpu(labels as Labels, around(f.first))}>{formatTime(f.first)}</a>,
               },
               {
                 title: "Reason",

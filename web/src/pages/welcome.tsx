@@ -4,7 +4,8 @@ import { Card, Empty, Loaded } from "../components/layout";
 import { type Client, getToken, useLoad, useSession } from "../lib/api";
 import { formatTime } from "../lib/format";
 import { REPORTING } from "../lib/model";
-import { DAY, HOUR, MINUTE, formatDuration, steps, withLastStep } from "../lib/time";
+import { loadExtents } from "../lib/spans";
+import { DAY, HOUR, formatDuration, makeWindow } from "../lib/time";
 import { baseURL, href, param } from "../lib/url";
 
 /** How far back to look for GPUs unasked, and on request. The querier has to load the blocks of that time. */
@@ -13,18 +14,8 @@ const EVER = 10 * 365 * DAY;
 
 /** Returns the start of the first UTC day within the lookback on which GPUs reported, and the last time they did. */
 async function findHistory(api: Client, now: number, lookback: number) {
-  const reportingSteps = async (end: number, range: number, step: number) => {
-    const window = withLastStep({ end, range, step, live: false });
-    const [series] = await api.queryRange(`max(max_over_time(${REPORTING}[${step}s]))`, window);
-    return steps(window).filter((_, i) => series?.values[i]);
-  };
-  const days = await reportingSteps(now, await api.lookback(lookback), DAY);
-  if (!days.length) return null;
-  // Narrow the last day down to its last hour, and that to its last minute.
-  const hours = await reportingSteps(days.at(-1)!, DAY, HOUR);
-  const minutes = await reportingSteps(hours.at(-1)!, HOUR, MINUTE);
-  // The GPUs may be gone by the end of the last minute, so prefer the one before.
-  return { first: days[0] - DAY, last: minutes.at(-2) ?? minutes.at(-1) ?? hours.at(-1)! };
+  const [extent] = await loadExtents(api, REPORTING, "", makeWindow(await api.lookback(lookback), now, now));
+  return extent ? { first: extent.first - (extent.first % DAY), last: Math.ceil(extent.last) } : null;
 }
 
 function History({ first, last }: { first: number; last: number }) {

@@ -8,11 +8,11 @@ import { FailuresDuringStall } from "../components/failures";
 import { Fold } from "../components/fold";
 import { Badge, Card, Empty, Facts, Loaded, Notice, PageHeader, StateLabel, Tile } from "../components/layout";
 import { Crumbs, columns } from "../components/panels";
-import { RunSummary, useRuns } from "../components/run";
+import { RunSummary, spanOf, useRuns } from "../components/run";
 import { Strip } from "../components/strip";
 import { Table } from "../components/table";
 import { Timeline } from "../components/timeline";
-import { type Episode, formatEpisode } from "../lib/alerts";
+import { type Episode, formatTimes } from "../lib/alerts";
 import { type Labels, useLoad, useSession } from "../lib/api";
 import { loadSurroundings } from "../lib/diagnostics";
 import { format, formatSpan, plural } from "../lib/format";
@@ -20,7 +20,7 @@ import { sum } from "../lib/math";
 import { type State, around, during, links, states } from "../lib/model";
 import { type Owner, findWorkloads, loadOwner } from "../lib/owners";
 import type { Run } from "../lib/runs";
-import { HOUR, type Window, formatDuration, setWindow, useWindow } from "../lib/time";
+import { HOUR, MINUTE, type Window, formatDuration, formatLookback, setWindow, useWindow } from "../lib/time";
 import { markEstimate, param, setParams } from "../lib/url";
 import {
   type Charges,
@@ -42,11 +42,11 @@ function WorkloadView() {
   const owner = useLoad((api) => loadOwner(api, labels, window), [labels, window]);
   const runs = useRuns(labels, window);
   const episodes = useEpisodes({ labels, window });
-  const { first = 0, last = 0 } = load.data ?? {};
+  const { start: first = 0, end: last = 0 } = load.data?.recorded ?? {};
   // An alert can be older than the workload.
   const marks = marksOf(episodes.data).map((mark) => ({ ...mark, start: Math.max(mark.start, first) }));
   const isWorthZooming = first > 0 && last - first < window.range / 2 && window.range > HOUR;
-  const run = isWorthZooming ? during(Math.min(first - window.step, last - HOUR), last + window.step) : undefined;
+  const run = isWorthZooming ? during(Math.min(first - MINUTE, last - HOUR), last + MINUTE) : undefined;
   // A search knows only that the workload ran in its time range.
   useEffect(() => {
     if (param("zoom") && load.data) setParams({ ...run, zoom: undefined }, "replaceState");
@@ -56,7 +56,7 @@ function WorkloadView() {
       <PageHeader
         title={owner.data?.name ? `${owner.data.name} (${labels.workload})` : labels.workload || "Unnamed workload"}
         above={<Crumbs labels={labels} levels={["cluster", "team"]} />}
-        below={load.data && describeRun(load.data)}
+        below={load.data && (runs.data || runs.error) && describeRun(load.data, runs.data?.runs)}
       >
         <ExternalLinks labels={{ ...labels, namespace: owner.data?.namespaces[0] }} window={window} />
         {run && <button onClick={() => setParams(run)}>Zoom to its run</button>}
@@ -109,12 +109,13 @@ function WorkloadView() {
   );
 }
 
-/** Names only the times that the window does not cut off. */
-function describeRun({ first, last, running, window }: Workload) {
-  const beganEarlier = first <= window.end - window.range + window.step;
-  if (running) return beganEarlier ? "Held GPUs throughout this time range" : `Held GPUs ${formatSpan(first)}`;
-  return beganEarlier ? `Held GPUs until ${formatSpan(last, last)}` : `Held GPUs from ${formatSpan(first, last)}`;
+/** Dates a workload as its tiles do, by its latest run. Only one that has no run on record is dated by the ledger. */
+function describeRun({ recorded }: Workload, [run, earlier]: Run[] = []) {
+  if (run) return `${earlier ? "Latest run" : "Run"}: ${spanOf(run)}`;
+  return `Held GPUs: ${formatTimes(recorded)}`;
 }
+
+const MAX_EARLIER_WAITS = 3;
 
 const waitAlerts: Labels = { stalled: "GPUWorkloadStalled", blocked: "GPUWorkloadBlocked" };
 
@@ -122,9 +123,10 @@ const waitAlerts: Labels = { stalled: "GPUWorkloadStalled", blocked: "GPUWorkloa
 function describeWait(wait: Workload["waits"][number], episodes?: Episode[]) {
   const overlaps = (e: Episode) => (e.ongoing && wait.ongoing) || (e.start <= wait.end && e.end >= wait.start);
   const alert = episodes?.find((e) => e.name === waitAlerts[wait.labels.state] && overlaps(e));
-  if (alert) return `alert active ${formatEpisode(alert)}`;
-  const span = formatSpan(wait.start, wait.ongoing ? undefined : wait.end);
-  return wait.earlier ? `${span}, and earlier` : span;
+  const latest = alert ? `alert active ${formatTimes(alert)}` : formatTimes(wait);
+  const earlier = wait.earlier.slice(0, MAX_EARLIER_WAITS).map((times) => `also ${formatTimes(times)}`);
+  const rest = wait.earlier.length - earlier.length;
+  return [latest, ...earlier, ...(rest ? [`and ${plural(rest, "earlier time")}`] : [])].join("; ");
 }
 
 /** A job's figure is that of its run, which counts from the last step. The ledger notices a hang only later. */
@@ -170,7 +172,8 @@ function Elsewhere({ labels, window }: { labels: Labels; window: Window }) {
     if (!hasChosenTime) setParams({ ...found[0].labels, ...time }, "replaceState");
     else if (range === window.range) setParams(found[0].labels, "replaceState");
   }, [load.data]);
-  const note = range > window.range ? "None held GPUs in this time range, but these did earlier." : "";
+  const { matchers } = useSession();
+  const note = found.length && range > window.range ? "None held GPUs in this time range, but these did earlier." : "";
   return (
     <Card title="Workloads of this name" note={note}>
       <Loaded load={load} what="the workloads">
@@ -186,7 +189,12 @@ function Elsewhere({ labels, window }: { labels: Labels; window: Window }) {
               ]}
             />
           ) : (
-            <Empty>This workload held no GPUs in the year up to the end of this time range.</Empty>
+            <Empty>
+              {matchers.length
+                ? `Not found, or not yours: this credential sees only ${matchers.join(", ")}. Among those, no`
+                : "Not found: no"}{" "}
+              workload of this name held GPUs in the {formatLookback(range)} up to the end of this time range.
+            </Empty>
           )
         }
       </Loaded>
@@ -338,9 +346,8 @@ function Summary({ workload, charges }: { workload: Workload; charges?: Charges 
   );
 }
 
-function Members({ workload: { members, window, hours } }: { workload: Workload }) {
-  const recently = formatDuration(Math.max(STRAGGLER_TIME, window.step));
-  const peers = `Peers are the workload's busy GPUs in the same node, in its last ${recently}.`;
+function Members({ workload: { members, hours } }: { workload: Workload }) {
+  const peers = `Peers are the workload's busy GPUs in the same node, in its last ${formatDuration(STRAGGLER_TIME)}.`;
   return (
     <Card
       title="GPUs side by side"
