@@ -6,6 +6,8 @@
 #   .tools/prometheus-3  the Prometheus version that Varve links, used as the PromQL reference
 #   .tools/duckdb        DuckDB, used as an independent reader of the bucket (requires a C compiler)
 #   .tools/victoria-metrics-debian  Debian's VictoriaMetrics, used as a source of imports
+#   .tools/nginx         Debian's nginx, used as a proxy in front of the web UI
+#   .tools/oauth2-proxy  conda-forge's oauth2-proxy, used for single sign-on (requires micromamba)
 set -euo pipefail
 cd "$(dirname "$0")/.."
 mkdir -p .tools
@@ -41,6 +43,20 @@ if [ ! -x .tools/alertmanager ]; then
     "$tmp/usr/bin/prometheus-alertmanager" >.tools/alertmanager.d/alertmanager
   printf '#!/bin/sh\ncd "$0.d" && exec ./alertmanager "$@"\n' >.tools/alertmanager
   chmod +x .tools/alertmanager .tools/alertmanager.d/alertmanager
+fi
+
+if [ ! -x .tools/nginx ]; then
+  unpack nginx
+  cp "$tmp/usr/sbin/nginx" .tools/nginx
+fi
+
+if [ ! -x .tools/oauth2-proxy ]; then
+  if command -v micromamba >/dev/null; then
+    micromamba create --quiet --yes --prefix "$tmp/conda" --channel conda-forge oauth2-proxy=7.15.1
+    cp "$tmp/conda/bin/oauth2-proxy" .tools/oauth2-proxy
+  else
+    echo "No micromamba found: not installing .tools/oauth2-proxy. The tests of single sign-on will be skipped." >&2
+  fi
 fi
 
 # dedupelabels must match Varve's Makefile: the tag changes the label hash by which limit_ratio selects series, and

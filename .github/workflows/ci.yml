@@ -19,6 +19,12 @@ jobs:
       GOTOOLCHAIN: auto
     steps:
       - uses: actions/checkout@v4
+      # oauth2-proxy is installed with micromamba.
+      - run: apt-get update -qq && apt-get install -y -qq --no-install-recommends bzip2
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
       - uses: actions/setup-node@v4
         with:
           node-version: 26

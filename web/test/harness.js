@@ -2,7 +2,7 @@
 import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { existsSync, mkdtempSync, rmSync, writeFileSync } from "node:fs";
-import { createServer } from "node:net";
+import { connect, createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { delimiter, join } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -26,18 +26,29 @@ export async function eventually(check) {
   }
 }
 
-export function launchBrowser() {
+export function launchBrowser(args = []) {
   const names = ["chromium", "chromium-browser", "chromium-headless-shell", "google-chrome"];
   const candidates = process.env.PATH.split(delimiter).flatMap((dir) => names.map((name) => join(dir, name)));
   const executablePath = process.env.CHROMIUM ?? candidates.find(existsSync);
   if (!executablePath) throw new Error("Install Chromium, or set CHROMIUM to its path.");
-  return chromium.launch({ executablePath, args: ["--disable-gpu", "--disable-quic"] });
+  return chromium.launch({ executablePath, args: ["--disable-gpu", "--disable-quic", ...args] });
 }
 
-const inRepository = (path) => fileURLToPath(new URL(`../../${path}`, import.meta.url));
+export const inRepository = (path) => fileURLToPath(new URL(`../../${path}`, import.meta.url));
 
-/** Starts a server in a temporary directory that has the files, and waits until it is ready at the address it logs. */
-async function startServer(binary, argsIn, files = {}) {
+export async function freePort() {
+  const probe = createServer().listen(0, "127.0.0.1");
+  await once(probe, "listening");
+  const { port } = probe.address();
+  await once(probe.close(), "close");
+  return port;
+}
+
+/**
+ * Starts a server in a temporary directory that has the files, and waits until it is ready at the address it logs. With
+ * a port, it waits only until that accepts connections.
+ */
+export async function startServer(binary, argsIn, files = {}, port) {
   const cwd = mkdtempSync(join(tmpdir(), "varve-ui-"));
   for (const [name, content] of Object.entries(files)) writeFileSync(join(cwd, name), content);
   const child = spawn(binary, argsIn(cwd), { cwd });
@@ -46,6 +57,12 @@ async function startServer(binary, argsIn, files = {}) {
   let log = "";
   for (const stream of [child.stdout, child.stderr]) stream.on("data", (chunk) => (log += chunk));
   const ready = eventually(async () => {
+    if (port) {
+      const socket = connect(port, "127.0.0.1");
+      await once(socket, "connect");
+      socket.destroy();
+      return undefined;
+    }
     const url = `http://${log.match(/(?:http:\/\/|"Listening on" address=)(127\.0\.0\.1:\d+)/)[1]}`;
     if (!(await fetch(`${url}/-/ready`)).ok) throw new Error(`${binary} is not ready:\n${log}`);
     return url;
@@ -86,10 +103,7 @@ export function startAlertmanager(config) {
 
 /** Starts the demo without its history, and passes args to its Varve. */
 export async function startDemo(args) {
-  const probe = createServer().listen(0, "127.0.0.1");
-  await once(probe, "listening");
-  const listen = `--listen=127.0.0.1:${probe.address().port}`;
-  await once(probe.close(), "close");
+  const listen = `--listen=127.0.0.1:${await freePort()}`;
   const demo = await startServer(join(BIN, "fleetgen"), () => ["demo", "--no-history", listen, "--", ...args]);
   return { url: demo.url, stop: () => demo.stop("SIGINT") }; // It must get to stop Varve.
 }

@@ -7,11 +7,11 @@ import { TIMEOUT, eventually, settled } from "./harness.js";
 /**
  * Returns a function that declares a test, which gets a signed-in page at a path. It fails on console errors, which
  * include violations of the content security policy, on dialogs, and on requests to other origins. statuses lists the
- * HTTP errors to expect.
+ * HTTP errors to expect, and elsewhere the prefixes of other URLs that the page may request.
  */
 export const testsOf =
   (environment) =>
-  (name, { path = "", token = "admin", statuses = [], base, ...options }, run) => {
+  (name, { path = "", token = "admin", statuses = [], elsewhere = [], base, ...options }, run) => {
     test(name, async (t) => {
       const { browser, varve } = environment();
       const url = base ? await base(t) : varve.url;
@@ -26,7 +26,8 @@ export const testsOf =
       });
       page.on("pageerror", (error) => problems.push(error.stack));
       page.on("dialog", (dialog) => (problems.push(`dialog: ${dialog.message()}`), dialog.dismiss()));
-      page.on("request", (r) => r.url().replace("blob:", "").startsWith(`${url}/`) || problems.push(r.url()));
+      const isAllowed = (target) => [`${url}/`, ...elsewhere].some((prefix) => target.startsWith(prefix));
+      page.on("request", (r) => isAllowed(r.url().replace("blob:", "")) || problems.push(r.url()));
       if (token) await page.addInitScript(([k, v]) => localStorage.setItem(k, v), [`varve.token:${url}`, token]);
       try {
         await page.goto(`./${path}`);
