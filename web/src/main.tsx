@@ -70,7 +70,8 @@ function App() {
   const content = () => {
     // The runbook needs neither a credential nor a querier.
     if (currentPage() === "runbook") return <RunbookPage />;
-    if (denial !== undefined) return <SignIn reason={denial} />;
+    const wasSignedInWithoutToken = session.data?.credential && !getToken();
+    if (denial !== undefined) return wasSignedInWithoutToken ? <SessionEnded /> : <SignIn reason={denial} />;
     if (session.error?.status === 403) return <SignIn reason={session.error.message} />;
     return (
       <Loaded load={session} what="the session">
@@ -162,6 +163,16 @@ function Identity({ session: { tenants, defaultTenant, matchers, credential } }:
     </>
   );
 }
+
+/** Only a request for the document lets a proxy send the user to its identity provider, and back to this view. */
+const SessionEnded = () => (
+  <div class="card sign-in">
+    <h1>Your session has ended</h1>
+    <button class="primary" onClick={() => location.reload()}>
+      Sign in again
+    </button>
+  </div>
+);
 
 function SignIn({ reason }: { reason: string }) {
   const submit = (event: Event) => {

@@ -1,7 +1,7 @@
 // The building blocks of pages.
 import type { ComponentChildren, RefObject } from "preact";
 import { useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
-import { isUnheard, type Labels, type Load, useLoad } from "../lib/api";
+import { ImportError, isUnheard, type Labels, type Load, useLoad } from "../lib/api";
 import { type State, states } from "../lib/model";
 import { useNow } from "../lib/time";
 
@@ -172,7 +172,12 @@ function LoadError({ error, what, onRetry }: { error: Error & { status?: number 
     </Notice>
   ) : (
     <Notice tone="bad">
-      <b>Could not load {what}.</b> <span>{error.message}</span> <button onClick={onRetry}>Retry</button>
+      <b>Could not load {what}.</b> <span>{error.message}</span>{" "}
+      {error instanceof ImportError ? (
+        <button onClick={() => location.reload()}>Reload</button>
+      ) : (
+        <button onClick={onRetry}>Retry</button>
+      )}
     </Notice>
   );
 }

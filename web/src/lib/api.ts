@@ -49,6 +49,12 @@ class APIError extends Error {
   }
 }
 
+/** Only a reload helps after a failed import(): browsers remember the failure, and an upgrade renames the files. */
+export class ImportError extends Error {}
+
+export const onDemand = <T>(module: Promise<T>) =>
+  module.catch(() => Promise.reject(new ImportError("Varve is unreachable or was upgraded, or your session ended.")));
+
 // Other Varves can share this origin under other prefixes, and must not be sent this one's token.
 const tokenKey = `varve.token:${baseURL()}`;
 // All tabs share the stored token. A page reloads when that changes, so that nothing that the previous credential has

@@ -1,13 +1,13 @@
 // Reads the documentation that is embedded in Varve. What the UI says about an alert or an XID comes from the runbook.
 import type { Token, Tokens } from "marked";
-import { type Client, useLoad } from "./api";
+import { type Client, onDemand, useLoad } from "./api";
 import { href } from "./url";
 
 export const RUNBOOK = "guides/gpu-alerts.md";
 
 export async function loadPage(api: Client, page: string): Promise<Token[]> {
   if (!/^(\w+\/)?[\w-]+\.md$/.test(page)) throw new Error(`${page} is not a page of the documentation.`);
-  const [{ Lexer }, response] = await Promise.all([import("marked"), api.send(`docs/${page}`)]);
+  const [{ Lexer }, response] = await Promise.all([onDemand(import("marked")), api.send(`docs/${page}`)]);
   return Lexer.lex(await response.text());
 }
 
