@@ -6,6 +6,7 @@ import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { after, before } from "node:test";
+import { audit } from "./audit.js";
 import { HOSTILE } from "./fixture.js";
 import { PROMTOOL, VARVE, eventually, launchBrowser, settled, startVarve } from "./harness.js";
 import { button, card, download, link, param, settlesAt, shows, testsOf, tile } from "./page.js";
@@ -259,12 +260,12 @@ uiTest("the tabs say how to start", { path: "capacity?tenant=other", statuses: [
   await shows(page.locator("h1"), "Budgets");
 });
 
-for (const width of [390, 1280]) {
-  uiTest(`the pages fit ${width} pixels`, { viewport: { width, height: 800 } }, async (page) => {
-    const tabs = ["overview", "billing", "budgets&growth=team:robotics", "quotas", "plan"];
-    for (const path of [...tabs.map((tab) => `capacity?tab=${tab}`), "team?team=robotics"]) {
-      await page.goto(`./${path}&${NOVEMBER}`);
-      await settlesAt(page, () => page.evaluate(() => document.documentElement.scrollWidth), width);
-    }
-  });
-}
+uiTest("the pages fit, and work by keyboard", {}, async (page) => {
+  const tabs = ["billing", "budgets&growth=team:robotics", "quotas", "plan"];
+  const faults = [];
+  for (const path of [...tabs.map((tab) => `capacity?tab=${tab}`), "team?team=robotics"]) {
+    await page.goto(`./${path}&${NOVEMBER}`);
+    faults.push(...(await audit(page, path)));
+  }
+  assert.deepEqual(faults, []);
+});

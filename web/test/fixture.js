@@ -126,7 +126,7 @@ function exporterSeries({ cluster, rack, node, gpu, model, id, owner, ...g }) {
 
 // Each token is the name of its credential.
 const credentials = Object.entries({
-  admin: { tenants: ["*"], scopes: ["read", "write", "rules", "admin"] },
+  admin: { tenants: ["*"], scopes: ["read", "write", "rules", "silence", "admin"] },
   robotics: { tenants: ["anonymous"], scopes: ["read"], matchers: '{team="robotics"}' },
   research: { tenants: ["jobs"], scopes: ["read"], matchers: '{namespace="research"}' },
 }).map(([name, grant]) => ({ name, token_sha256: createHash("sha256").update(name).digest("hex"), ...grant }));
@@ -147,9 +147,9 @@ const hostileRules = {
 /**
  * Starts a cluster of one member. The default tenant has the fleet, "rackless" has it without node-b's rack, "hostile"
  * has bad labels, "jobs" has workloads in trouble, "site" has siteSeries, the GPUs of "past" have stopped reporting,
- * and others have nothing.
+ * and others have nothing. args are added to the server's.
  */
-export async function startFleet() {
+export async function startFleet(args = []) {
   const varve = await startVarve(
     [
       "--auth.credentials-file=credentials.yaml",
@@ -164,6 +164,7 @@ export async function startFleet() {
       "--gossip.fast",
       "--gossip.listen-address=127.0.0.1:0",
       "--grpc.listen-address=127.0.0.1:0",
+      ...args,
     ],
     { "credentials.yaml": JSON.stringify(credentials) },
   );

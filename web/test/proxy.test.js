@@ -198,12 +198,12 @@ describe("an expired session", { skip: withoutSSO }, () => {
 
   proxyTest("sso", "signing in again leads to the view that was asked for", expiring, async (page) => {
     await expire(page);
-    await link(page, "n1").click();
+    await link(page, "n1 / 0").click();
     await shows(heading(page), "Your session has ended");
     const wanted = page.url();
     await button(page, "Sign in again").click();
     await setups.sso.signIn(page);
-    await shows(heading(page), /^n1$/);
+    await shows(page.locator(".page-header"), "H100");
     assert.equal(page.url(), wanted);
   });
 

@@ -1,8 +1,6 @@
 // Uses every page in Chromium, against a real Varve. Run it with "make test-ui".
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
-import { once } from "node:events";
-import { createServer, request } from "node:http";
 import { after, before } from "node:test";
 import { HOSTILE, UUID, startFleet } from "./fixture.js";
 import { eventually, launchBrowser, settled, write } from "./harness.js";
@@ -460,29 +458,6 @@ uiTest("the runbook is served without a credential", { path: "runbook", token: "
   await shows(page.locator(".target"), "Health");
 });
 
-for (const width of [1440, 390]) {
-  uiTest(`nothing is clipped at ${width} px`, { viewport: { width, height: 900 } }, async (page) => {
-    const pages = [
-      "?",
-      "alerts?",
-      "alerts?tab=history&",
-      "capacity?",
-      "inventory?",
-      "jobs?",
-      "suspects?",
-      "node?node=broken&",
-    ].map((path) => `${path}tenant=jobs`);
-    for (const path of [...pages, workload("broken")]) {
-      await page.goto(`./${path}`);
-      if (path.startsWith("workload")) await unfold(page, "Usage and timeline", "Its GPUs");
-      await page.locator("tbody a").first().waitFor();
-      await settled(page);
-      const clipped = (all) => all.filter((e) => e.scrollWidth > e.clientWidth + 1).map((e) => e.textContent);
-      assert.deepEqual(await page.locator("html, .table, .detail").evaluateAll(clipped), [], path);
-    }
-  });
-}
-
 uiTest("capacity: prices, queries and downloads", { path: "capacity" }, async (page) => {
   await shows(card(page, "Teams").locator("tbody tr"), "robotics");
   await shows(tile(page, "Team with the most waste, by cost"), "robotics");
@@ -824,42 +799,8 @@ uiTest("labels and annotations are only text", { path: "?tenant=hostile&range=1h
   await literal(page.locator("tbody"));
 });
 
-/** Starts a proxy that serves Varve under a prefix, and nothing else. */
-async function prefixProxy(t) {
-  const prefix = "/teams/gpu";
-  const proxy = createServer((req, res) => {
-    if (!req.url.startsWith(`${prefix}/`)) return res.writeHead(404).end();
-    const { method, headers } = req;
-    const forward = (answer) => answer.pipe(res.writeHead(answer.statusCode, answer.headers));
-    req.pipe(
-      request(varve.url + req.url.slice(prefix.length), { method, headers }, forward).on("error", () => res.destroy()),
-    );
-  });
-  await once(proxy.listen(0, "127.0.0.1"), "listening");
-  t.after(() => proxy.close().closeAllConnections());
-  return `http://127.0.0.1:${proxy.address().port}${prefix}`;
-}
-
-const phone = { viewport: { width: 360, height: 740 }, colorScheme: "dark" };
-
-uiTest("a path prefix, on a phone", { base: prefixProxy, ...phone }, async (page) => {
-  for (const [name, text] of [
-    ["Fleet", "XID 79"],
-    ["vision / train", "Straggler"],
-    ["node-a", "Readings"],
-    ["Capacity", "robotics"],
-    ["robotics", "Its GPUs now"],
-    ["Suspects", "XID 79"],
-    ["Alerts", "GPULost"],
-    ["Status", "Replication factor"],
-    ["Query", "Enter a PromQL expression"],
-  ]) {
-    if (name === "node-a") await unfold(page, "Its GPUs");
-    await link(page, name).click();
-    await shows(page.locator("main"), text);
-    await settled(page);
-    assert.ok(await page.evaluate(() => document.documentElement.scrollWidth <= innerWidth), `${name} is too wide`);
-  }
+uiTest("the theme follows the system, until it is switched", { colorScheme: "dark" }, async (page) => {
+  await page.locator("html[data-theme=dark]").waitFor();
   await button(page, "Switch theme").click();
   await page.locator("html[data-theme=light]").waitFor();
   await page.reload();

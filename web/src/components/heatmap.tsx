@@ -60,8 +60,10 @@ export function CellMap<T extends { labels: Labels }>({ label, arrange, draw, de
       scrollBy(0, Math.min(0, y - 100) + Math.max(0, y + 100 - innerHeight));
       select(next);
       event.preventDefault();
-    } else if (event.key === "Enter" && active) open(active, event.shiftKey);
-    else if (event.key === "Escape") select(undefined);
+    } else if (["Enter", " "].includes(event.key) && active) {
+      open(active, event.shiftKey);
+      event.preventDefault();
+    } else if (event.key === "Escape") select(undefined);
   };
   const origin = active && canvas.current!.getBoundingClientRect();
   return (

@@ -1,9 +1,10 @@
 import type { ComponentChildren } from "preact";
-import { useState } from "preact/hooks";
+import { useLayoutEffect, useRef, useState } from "preact/hooks";
 import { type Unit, compareText, format } from "../lib/format";
 import { max, trueLast } from "../lib/math";
 import { param, setParams } from "../lib/url";
-import { Empty } from "./layout";
+import { Select } from "./controls";
+import { Empty, useWidth } from "./layout";
 
 export interface Column<Row> {
   title: string;
@@ -19,6 +20,8 @@ export interface Column<Row> {
   caption?: string;
   /** Lets long text wrap. */
   wrap?: boolean;
+  /** Lets the column be scrolled out of view. Such columns come last. */
+  minor?: boolean;
   /** Its name in a serverOrder, if the server can sort by it. */
   sortKey?: string;
 }
@@ -62,9 +65,24 @@ export function Table<Row>({ id, rows, empty = "Nothing to show.", limit = 10, s
   };
   const direction = descending ? "descending" : "ascending";
   const largest = max(columns.flatMap((c) => (c.bar && c.unit !== "ratio" ? (rows.map(c.value) as number[]) : [])));
+  const sortable = columns.filter((c) => !serverOrder || c.sortKey);
+  const sorter = rows.length > 1 && (
+    <div class="controls">
+      <Select
+        label="Order"
+        options={Object.fromEntries([
+          ...(sortBy ? [] : [["", "Sort by…"]]),
+          ...sortable.map((c) => [c.title, `By ${c.title}`]),
+        ])}
+        value={sortBy?.title ?? ""}
+        onChange={(title) => sort(sortable.find((c) => c.title === title)!)}
+      />
+      {sortBy && <button onClick={() => sort(sortBy)}>{descending ? "Descending" : "Ascending"}</button>}
+    </div>
+  );
   return (
     <>
-      <div class="table">
+      <Frame essential={columns.findLastIndex((c) => !c.minor)} sorter={sorter}>
         <table>
           <thead>
             <tr>
@@ -86,12 +104,37 @@ export function Table<Row>({ id, rows, empty = "Nothing to show.", limit = 10, s
             ))}
           </tbody>
         </table>
-      </div>
+      </Frame>
       {rows.length > shown && (
         <button class="more" onClick={() => setShown(shown * 4)}>
           Show more ({format(shown)} of {format(rows.length)})
         </button>
       )}
+    </>
+  );
+}
+
+/**
+ * Turns a table into a list of cards if its columns up to the index essential do not fit. Cards have no header row, so
+ * the sorter takes its place.
+ */
+function Frame(props: { essential: number; sorter: ComponentChildren; children: ComponentChildren }) {
+  const ref = useRef<HTMLDivElement>(null);
+  const width = useWidth(ref);
+  const [needed, setNeeded] = useState(0);
+  const isCards = width < needed;
+  useLayoutEffect(() => {
+    if (isCards) return;
+    const header = ref.current!.querySelectorAll("th")[props.essential];
+    const right = header ? header.offsetLeft + header.offsetWidth : 0;
+    if (right > ref.current!.clientWidth + 1) setNeeded(right);
+  }, [isCards, width, props]);
+  return (
+    <>
+      {isCards && props.sorter}
+      <div class={isCards ? "table cards" : "table"} ref={ref}>
+        {props.children}
+      </div>
     </>
   );
 }
@@ -104,7 +147,7 @@ function Cell<Row>({ column: c, row, full }: { column: Column<Row>; row: Row; fu
   const link = c.link?.(row);
   const textClass = c.wrap ? "wrap" : undefined;
   return (
-    <td class={c.unit ? "number" : textClass} data-title={c.title}>
+    <td class={c.unit ? "number" : textClass} data-title={c.title} data-caption={c.caption}>
       {link ? <a href={link}>{content}</a> : content}
       {c.bar && (
         <span class="bar">

@@ -5,7 +5,7 @@ import { Chart } from "../components/chart";
 import { IconButton, Segmented, TimePicker } from "../components/controls";
 import { Empty, Loaded, PageHeader } from "../components/layout";
 import { Table } from "../components/table";
-import { type Client, type RawSeries, type Series, useLoad } from "../lib/api";
+import { type Client, type RawSeries, type Series, onDemand, useLoad } from "../lib/api";
 import { compareText, format, formatTime, plural } from "../lib/format";
 import { queryTime } from "../lib/links";
 import { distinguishingLabels, labelNames, shortNames } from "../lib/series";
@@ -86,7 +86,7 @@ function QueryPanel({ prefix, onRemove }: { prefix: string; onRemove?(): void })
     setNow(clock());
     setRuns((n) => n + 1);
   };
-  const code = useLoad(() => import("../components/editor"), []);
+  const code = useLoad(() => onDemand(import("../components/editor")), []);
   useEffect(() => {
     if (!code.data) return;
     const view: EditorView = code.data.createEditor(host.current!, expr, () => execute(view.state.doc.toString()));
@@ -251,7 +251,7 @@ function TableView({ id, ...request }: Request & { id: string }) {
                 value: (s) => (isTime(request.expr, Number(s.value?.[1])) ? s.value![1] : undefined),
                 render: (s) => formatTime(Number(s.value![1])),
               },
-              ...trailing.map(labelColumn),
+              ...trailing.map((name) => ({ ...labelColumn(name), minor: true })),
             ]}
           />
           <p class="footnote">
