@@ -60,6 +60,8 @@ type memberStatus struct {
 	SlotsHeld      int       `json:"slotsHeld"`
 	PendingUploads int       `json:"blocksPendingUpload"`
 	Error          string    `json:"error,omitempty"` // Why the ingester is unhealthy.
+
+	forgotten bool // Gossip still lists the ingester, but the cluster no longer expects it back.
 }
 
 func (c *Cluster) status(ready func() error) clusterStatus {
@@ -82,7 +84,7 @@ func (c *Cluster) status(ready func() error) clusterStatus {
 		replicas[r.Name] = r
 	}
 	for _, m := range v.Gossip.Members {
-		r := replicas[m.Name]
+		r, isReplica := replicas[m.Name]
 		owned := v.Owned[m.Name]
 		if r.Reason == "" && m.ReadOnly {
 			r.Reason = "read-only: disk is full or its free space is unknown"
@@ -91,6 +93,7 @@ func (c *Cluster) status(ready func() error) clusterStatus {
 			Name: m.Name, Roles: m.Roles.String(), State: m.State.String(), Alive: m.Alive, Since: m.Since.UTC(),
 			Zone: m.Zone, Host: m.Host, Started: m.Started.UTC(), Version: m.Version, HTTP: m.HTTP, GRPC: m.GRPC,
 			SlotsOwned: owned.Len(), SlotsHeld: m.Held.Len(), PendingUploads: int(m.PendingUploads), Error: r.Reason,
+			forgotten: m.Roles.Has(gossip.Ingester) && !isReplica,
 		})
 	}
 	for _, e := range slices.Concat(v.Entries, v.Reservations) { // Ingesters known only from the registry.

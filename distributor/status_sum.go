@@ -16,9 +16,10 @@ type Ingestion struct {
 
 // RejectedSamples counts the samples that were rejected for one reason.
 type RejectedSamples struct {
-	Reason  string `json:"reason"`
-	Samples int64  `json:"samples"`
-	Example string `json:"example"`
+	Reason       string `json:"reason"`
+	Samples      int64  `json:"samples"`
+	Example      string `json:"example"`
+	LastRejected int64  `json:"lastRejected"` // In Unix milliseconds.
 }
 
 // SumIngestion adds up the responses of distributors, and keeps the latest example of each reason.
@@ -43,6 +44,7 @@ func SumIngestion(responses []*clusterpb.IngestionStatusResponse) Ingestion {
 		}
 		sum := &total.Rejected[len(total.Rejected)-1]
 		sum.Samples += r.Samples
+		sum.LastRejected = r.LastRejected
 		sum.Example = cmp.Or(r.Example, sum.Example)
 	}
 	return total

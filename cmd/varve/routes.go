@@ -100,6 +100,7 @@ func (s *server) addServerRoutes(t *routeTable) {
 	t.addUnbuffered(t.public, web.Handler(docs.Files()).ServeHTTP, web.Patterns()...)
 	t.add(t.info, serveVersion, "/version")
 	t.add(t.info, s.serveSession, "/api/v1/status/session")
+	t.add(t.info, s.serveHealth, "/api/v1/status/health")
 	t.add(t.metrics, s.metricsHandler().ServeHTTP, "/metrics")
 	t.add(t.adminServer, s.reloader.ServeHTTP, "/-/reload")
 	t.add(t.adminServer, pprof.Index, "/debug/pprof/")

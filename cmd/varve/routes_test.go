@@ -48,7 +48,7 @@ var access = map[string]string{
 	// These routes serve no tenant's data, so it does not matter that neighbor names a tenant that it may not read.
 	"reader restricted multi neighbor": `/version status/session status/buildinfo status/walreplay features openapi.yaml
 		notifications notifications/live alertmanagers scrape_pools scrape_pools/config targets targets/metadata
-		targets/relabel_steps`,
+		targets/relabel_steps status/health`,
 	"reader restricted multi operator": "status/config status/flags",
 	"reader restricted multi": `query query_range query_exemplars explain series labels label/{name}/values
 		search/metric_names search/label_names search/label_values read /federate metadata format_query parse_query

@@ -11,6 +11,8 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/cluster"
+	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/distributor"
 	"github.com/varvedb/varve/ingester"
 	"github.com/varvedb/varve/pkg/auth"
@@ -34,8 +36,27 @@ func (s *server) serveSession(w http.ResponseWriter, r *http.Request) {
 		"credential": p.Name, "tenants": p.Tenants, "matchers": matchers, "defaultTenant": defaultTenant,
 		"version": buildInfo().Version, "querier": s.queryAPI != nil, "cluster": s.cluster != nil,
 		"currency": s.flags.capacity.Currency, "scopes": p.Scopes, "links": s.links,
-		"alertmanager": len(s.flags.Alertmanager.URL) > 0,
+		"alertmanager": len(s.flags.Alertmanager.URL) > 0, "acceptsWrites": s.flags.roles.Has(gossip.Distributor),
 	})
+}
+
+// serveHealth reports what is down. It involves no tenant, so it also answers while this member cannot serve any.
+func (s *server) serveHealth(w http.ResponseWriter, _ *http.Request) {
+	var health struct {
+		cluster.Health
+		NotReady   string   `json:"notReady,omitempty"`
+		LostRanges []string `json:"lostRanges,omitempty"`
+	}
+	if s.cluster != nil {
+		health.Health = s.cluster.Health()
+	}
+	if err := s.ready(); err != nil {
+		health.NotReady = err.Error()
+	}
+	for _, r := range s.lostRanges() {
+		health.LostRanges = append(health.LostRanges, r.String())
+	}
+	httpapi.WriteData(w, health)
 }
 
 // serveQueryLimits tells a client, such as the UI, how long the time range of its queries may be.
@@ -84,6 +105,9 @@ func (s *server) serveTenantStatus(w http.ResponseWriter, r *http.Request) {
 	}
 	ingestion := distributor.SumIngestion(responses)
 	status["ingestion"] = ingestion
+	if since := s.ingestionCompleteSince(); !since.IsZero() {
+		status["ingestionCompleteSince"] = since.UnixMilli()
+	}
 	if len(ingestion.OTLPRejections) > 0 {
 		status["otlpRejections"] = ingestion.OTLPRejections
 	}
@@ -189,6 +213,18 @@ func (s *server) ingestionStatuses(ctx context.Context, tenant string) ([]*clust
 		return nil, nil
 	}
 	return []*clusterpb.IngestionStatusResponse{s.distributor.IngestionStatus(tenant)}, nil
+}
+
+// ingestionCompleteSince returns the time before which ingestionStatuses may lack writes. It is zero if there are no
+// distributors.
+func (s *server) ingestionCompleteSince() time.Time {
+	if s.cluster != nil {
+		return s.cluster.IngestionCompleteSince()
+	}
+	if s.distributor == nil {
+		return time.Time{}
+	}
+	return s.flags.now().Add(-s.uptime())
 }
 
 // resolutionStatus sums up the blocks of one resolution. Times are Unix seconds.

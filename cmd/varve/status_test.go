@@ -43,7 +43,11 @@ func TestSessionAndTenantStatus(t *testing.T) {
 		"--token-file="+writeConfig(t, "restricted"))
 	require.ErrorContains(t, err, "403 Forbidden")
 
+	require.Contains(t, get("session", "reader"), `"acceptsWrites":true`)
+	require.JSONEq(t, `{"status":"success","data":{}}`, get("health", "restricted"))
+
 	own := get("tenant", "reader")
+	require.Regexp(t, `"ingestionCompleteSince":[1-9]\d{12},`, own)
 	require.Contains(t, own, `"max_series":7,`)
 	require.Contains(t, own, `"retention":["{} raw 3d"]`)
 	require.Contains(t, own, `"ingestion":{"samplesPerSecond":0,"rejected":[]}`)
@@ -65,6 +69,7 @@ func TestIngestionStatusSumsDistributors(t *testing.T) {
 		return s
 	}
 	first := start("--node.name=first", "--gossip.listen-address="+seed)
+	secondStarted := time.Now()
 	second := start("--node.name=second", "--gossip.listen-address=127.0.0.1:0", "--target=distributor",
 		"--cluster.join="+seed)
 
@@ -83,14 +88,35 @@ func TestIngestionStatusSumsDistributors(t *testing.T) {
 		require.NotContains(c, body, "ingestionError")
 		require.Regexp(c, `"rejected":\[{"reason":"too_far_in_future","samples":42,"example":"series [^ ]*early`, body)
 		var response struct {
-			Data struct{ Ingestion distributor.Ingestion }
+			Data struct {
+				Ingestion              distributor.Ingestion
+				IngestionCompleteSince int64
+			}
 		}
 		require.NoError(c, json.Unmarshal([]byte(body), &response))
 		// Each of the two distributors has accepted 21 samples, and the rate is averaged over a minute.
 		require.InDelta(c, 42.0/60, response.Data.Ingestion.SamplesPerSecond, 1e-9)
+		require.GreaterOrEqual(c, response.Data.IngestionCompleteSince, secondStarted.UnixMilli())
 	}, 30*time.Second, 20*time.Millisecond)
 	_, body := first.send(t, http.MethodGet, "/api/v1/status/tenant", "X-Scope-OrgID", "other")
 	require.Contains(t, body, `"ingestion":{"samplesPerSecond":0,"rejected":[]}`)
+}
+
+func TestCardinalityCountsActiveSeries(t *testing.T) {
+	t.Parallel()
+	s, _ := startServer(t, "--storage.path="+t.TempDir())
+	s.waitReady(t, http.StatusOK, "ready")
+	_, body := s.send(t, http.MethodGet, "/api/v1/status/tsdb")
+	require.Contains(t, body, `"activeSeries":0`)
+
+	p := &patient{at: time.Now().Add(-10 * time.Minute), encoder: remotewrite.NewEncoder(remotewrite.Protocol1)}
+	p.add("ended", 1, 0)
+	p.at = time.Now()
+	p.add("current", 1, 0)
+	code, body := s.requestWith(t, http.MethodPost, "/api/v1/write", string(p.encoder.Snappy()))
+	require.Equal(t, http.StatusNoContent, code, body)
+	_, body = s.send(t, http.MethodGet, "/api/v1/status/tsdb")
+	require.Regexp(t, `"numSeries":2,.*"activeSeries":1}`, body)
 }
 
 func TestTenantStatusLoadsHistoryOnlyOnRequest(t *testing.T) {

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strconv"
 
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/metadata"
 	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/util/annotations"
@@ -113,7 +114,25 @@ func (a *API) tsdbStatus(_ http.ResponseWriter, r *http.Request, name string) (a
 		warnings.Add(errors.New("some numbers are estimates, because an ingester's series are missing, " +
 			"or because there are too many label values to compare between ingesters"))
 	}
-	return toTSDBStatus(stats, limit), warnings, nil
+	return tsdbResponse{TSDBStatus: toTSDBStatus(stats, limit), ActiveSeries: activeSeries(stats)}, warnings, nil
+}
+
+// tsdbResponse extends Prometheus' statistics with the number that the series limit applies to.
+type tsdbResponse struct {
+	v1.TSDBStatus
+	ActiveSeries *uint64 `json:"activeSeries,omitempty"`
+}
+
+// activeSeries returns nil if the number is unknown, because the statistics omit some metrics.
+func activeSeries(stats *source.HeadStats) *uint64 {
+	if uint64(len(stats.Metrics)) < stats.Values[model.MetricNameLabel].Count {
+		return nil
+	}
+	var total uint64
+	for _, n := range stats.Active {
+		total += n
+	}
+	return new(min(total, stats.Series)) // In a cluster, the count of each metric has been rounded up.
 }
 
 func toTSDBStatus(stats *source.HeadStats, limit int) v1.TSDBStatus {
