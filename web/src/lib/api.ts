@@ -32,6 +32,7 @@ export interface Session {
   /** See web/link.go. */
   links: { title: string; url: string }[];
   querier: boolean;
+  acceptsWrites: boolean;
   cluster: boolean;
   /** The currency of capacity reports. */
   currency: string;

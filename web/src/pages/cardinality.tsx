@@ -1,79 +1,48 @@
 // The part of the status page that shows where series come from, how their number changes, and who reads them.
+import { useState } from "preact/hooks";
 import { Search, Segmented } from "../components/controls";
 import { Card, Icon, Loaded, Tile } from "../components/layout";
 import { Panel } from "../components/panels";
 import { type Column, Table } from "../components/table";
-import { type Client, escapeRegex, selector, useLoad, useSession } from "../lib/api";
+import { type Load, escapeRegex, selector, useLoad, useSession } from "../lib/api";
 import { format, formatTime } from "../lib/format";
+import { type Growth, MAX_COUNTED, labelGrowth, metricGrowth, unrecorded } from "../lib/growth";
+import { useLive } from "../lib/live";
 import { sum } from "../lib/math";
-import { MINUTE, clock, makeWindow, parseDuration } from "../lib/time";
+import { MINUTE, clock, formatDuration, makeWindow, parseDuration, useNow } from "../lib/time";
 import { choice, param, setParams, withParams } from "../lib/url";
 import { type MetricUsage, UnusedMetrics, UsageNotes, type UsageReport } from "./unused";
 
-interface HeadStatus {
+export interface HeadStatus {
+  activeSeries?: number;
   headStats: { numSeries: number; numLabelPairs: number; chunkCount: number; minTime: number; maxTime: number };
   seriesCountByMetricName: { name: string; value: number }[];
   labelValueCountByLabelName: { name: string; value: number }[];
 }
 
-interface Growth extends Partial<MetricUsage> {
-  name: string;
+interface Row extends Growth, Partial<Omit<MetricUsage, "name">> {
   inMemory?: number;
-  active?: number;
-  before?: number;
 }
 
 const TOP = 30;
-/** The most series whose growth is counted unasked. That reads each of them twice. */
-const MAX_COUNTED = 200_000;
 const periods = { "1h": "1h", "1d": "1d", "7d": "7d", "30d": "30d" };
-/** Looking at the size of a metric must not make it count as read. */
-const unrecorded = { record_read: "false" };
-const asStored = { dedup: "false", aliases: "false", ...unrecorded };
 
-/** Counts something now and a period ago. */
-async function growth(rows: Growth[], period: string, count: (time: number) => Promise<Map<string, number>>) {
-  if (!rows.length) return rows;
-  const [active, before] = await Promise.all([count(clock()), count(clock() - parseDuration(period))]);
-  return rows.map((row) => ({ ...row, active: active.get(row.name) ?? 0, before: before.get(row.name) ?? 0 }));
-}
+/** Counting takes longer the more series there are, so a large tenant's figures refresh less often. */
+const refreshInterval = (series: number) => (series <= MAX_COUNTED ? MINUTE : 10 * MINUTE);
 
-async function counts(api: Client, query: string, time: number, label: string) {
-  return new Map((await api.query(query, time, asStored)).map((s) => [s.labels[label], s.value]));
-}
-
-function metricGrowth(api: Client, rows: Growth[], period: string) {
-  const pattern = rows.map((row) => escapeRegex(row.name)).join("|");
-  const query = `count by (__name__) ({__name__=~${JSON.stringify(pattern)}})`;
-  return growth(rows, period, (time) => counts(api, query, time, "__name__"));
-}
-
-async function labelGrowth(api: Client, metric: string, period: string) {
-  const series = selector({ __name__: metric });
-  const names = await api.get<string[]>("labels", {
-    "match[]": series,
-    start: clock() - parseDuration(period),
-    ...asStored,
+export function useHead() {
+  const [series, setSeries] = useState(0);
+  // The totals cost far less than the table of metrics.
+  return useLive(refreshInterval(series) / 4, async (api) => {
+    const head = await api.get<HeadStatus>("status/tsdb", { limit: TOP });
+    setSeries(head.headStats.numSeries);
+    return head;
   });
-  const rows = names.filter((name) => name !== "__name__").map((name) => ({ name }));
-  // One query counts the values of all labels. The part for the label pod is:
-  //   label_replace(count(group by ("pod") ({__name__="m", "pod"!=""})), "label", "pod", "", "")
-  const query = rows
-    .map(({ name }) => JSON.stringify(name))
-    .map((name) => {
-      const values = `count(group by (${name}) (${series.slice(0, -1)}, ${name}!=""}))`;
-      // Double each $, which is special both to label_replace and to replaceAll.
-      return `label_replace(${values}, "label", ${name.replaceAll("$", "$$$$")}, "", "")`;
-    })
-    .join(" or ");
-  const counted = await growth(rows, period, (time) => counts(api, query, time, "label"));
-  return counted.sort((a, b) => b.active! - a.active!);
 }
 
-export function Cardinality({ maxSeries }: { maxSeries?: number }) {
+export function Cardinality({ head, maxSeries }: { head: Load<HeadStatus>; maxSeries?: number }) {
   const period = choice("period", periods);
   const metric = param("metric");
-  const head = useLoad((api) => api.get<HeadStatus>("status/tsdb", { limit: TOP }), []);
   const restricted = useSession().matchers.length > 0;
   const actions = (
     <>
@@ -86,15 +55,17 @@ export function Cardinality({ maxSeries }: { maxSeries?: number }) {
       {(head) => {
         const { numSeries, numLabelPairs, chunkCount, minTime, maxTime } = head.headStats;
         const hasSamples = minTime <= maxTime; // After an early cut, there are series without any.
+        const interval = refreshInterval(numSeries);
         const top = sum(head.seriesCountByMetricName.slice(0, 10).map((m) => m.value));
         return (
           <>
             <div class="tiles">
               <Tile
-                label="Series in memory"
-                value={format(numSeries)}
-                detail={maxSeries ? `The limit is ${format(maxSeries)}` : undefined}
+                label="Active series"
+                value={format(head.activeSeries)}
+                detail={`in the last five minutes${maxSeries ? `. The limit is ${format(maxSeries)}` : ""}`}
               />
+              <Tile label="Series in memory" value={format(numSeries)} detail="active or not" />
               <Tile
                 label="In the ten largest metrics"
                 value={format(top / numSeries, "ratio")}
@@ -110,14 +81,14 @@ export function Cardinality({ maxSeries }: { maxSeries?: number }) {
             <div class="grid">
               <Card
                 title="Series by metric"
-                note="The largest metrics. Choose one to see which of its labels grow."
+                note={`The largest metrics, refreshed every ${formatDuration(interval)}. Choose one to see which of its labels grow.`}
                 actions={actions}
                 wide
               >
-                <Metrics head={head} period={period} restricted={restricted} />
+                <Metrics head={head} period={period} restricted={restricted} interval={interval} />
               </Card>
               {metric ? (
-                <MetricLabels key={metric} metric={metric} period={period} />
+                <MetricLabels key={metric} metric={metric} period={period} interval={interval} />
               ) : (
                 <Card title="Values by label" note="Of all series in memory" wide>
                   <Table
@@ -141,13 +112,13 @@ export function Cardinality({ maxSeries }: { maxSeries?: number }) {
   );
 }
 
-const growthColumns = (period: string): Column<Growth>[] => [
+const growthColumns = (period: string): Column<Row>[] => [
   { title: "In memory", unit: "number", value: (r) => r.inMemory },
   { title: "Active", unit: "number", bar: "busy", value: (r) => r.active },
   { title: `Change in ${period}`, unit: "signed", value: (r) => r.active! - r.before! },
 ];
 
-const usageColumns: Column<Growth>[] = [
+const usageColumns: Column<Row>[] = [
   { title: "Bytes per day", unit: "bytes", value: (r) => r.bytesPerDay || undefined },
   {
     title: "Most values",
@@ -161,22 +132,25 @@ const usageColumns: Column<Growth>[] = [
   { title: "Needed by", value: (r) => r.neededBy?.join(", ") },
 ];
 
-function Metrics({ head, period, restricted }: { head: HeadStatus; period: string; restricted: boolean }) {
+function Metrics(props: { head: HeadStatus; period: string; restricted: boolean; interval: number }) {
+  const { head, period, restricted, interval } = props;
   const metric = `(?i).*${escapeRegex(param("q").trim())}.*`;
-  const usage = useLoad(
+  const usage = useLive(
+    interval,
     // Without a lookback, opening the page could load all of history.
-    async (api) => (restricted ? undefined : api.get<UsageReport>("status/usage", { metric, lookback: "2d" })),
+    async (api) => (restricted ? null : api.get<UsageReport>("status/usage", { metric, lookback: "2d" })),
     [metric],
   );
   // Usage needs the bucket, and counting can exceed the query limits just when it matters most. The sizes depend on
   // neither.
-  const sizes: Growth[] =
+  const sizes: Row[] =
     usage.data?.metrics.map((m) => ({ ...m, inMemory: m.seriesInMemory, active: m.activeSeries })) ??
     head.seriesCountByMetricName.map(({ name, value }) => ({ name, inMemory: value }));
-  const counted = !usage.loading && sum(sizes.map((m) => m.inMemory!)) <= MAX_COUNTED;
+  const hasSizes = usage.data !== undefined || usage.error !== undefined;
+  const counted = hasSizes && sum(sizes.map((m) => m.inMemory!)) <= MAX_COUNTED;
   const grown = useLoad(
-    async (api) => (counted ? metricGrowth(api, sizes, period) : undefined),
-    [counted, metric, period],
+    async (api) => (counted ? metricGrowth(api, sizes, clock(), parseDuration(period)) : undefined),
+    [counted, sizes, period, useNow(10 * MINUTE)],
   );
   return (
     <>
@@ -198,8 +172,8 @@ function Metrics({ head, period, restricted }: { head: HeadStatus; period: strin
   );
 }
 
-function MetricLabels({ metric, period }: { metric: string; period: string }) {
-  const load = useLoad((api) => labelGrowth(api, metric, period), [metric, period]);
+function MetricLabels({ metric, period, interval }: { metric: string; period: string; interval: number }) {
+  const load = useLive(interval, (api) => labelGrowth(api, metric, clock(), parseDuration(period)), [metric, period]);
   const clear = (
     <button class="chip" title="Show all metrics" onClick={() => setParams({ metric: undefined })}>
       {metric} <Icon name="close" />

@@ -1,15 +1,18 @@
 import { useState } from "preact/hooks";
-import { Badge, Card, Facts, Loaded, Notice, PageHeader, Tile } from "../components/layout";
+import { Card, Facts, Loaded, Notice, PageHeader } from "../components/layout";
 import { Table } from "../components/table";
-import { type Labels, useLoad, useSession } from "../lib/api";
+import { useLoad, useSession } from "../lib/api";
 import { format, formatTime, plural } from "../lib/format";
-import { sum } from "../lib/math";
+import { useLive } from "../lib/live";
 import { REPORTING } from "../lib/model";
-import { DAY, clock, formatDuration, parseTime, useNow } from "../lib/time";
-import { Cardinality } from "./cardinality";
+import { DAY, clock, formatDuration, parseTime } from "../lib/time";
+import { Cardinality, useHead } from "./cardinality";
+import { Ingestion, type IngestionStatus, SeriesLimit } from "./ingestion";
+import { Members, Outages } from "./members";
+import { ActiveQueries } from "./queries";
 
-/** See cmd/varve/status.go and distributor/status_sum.go. */
-interface TenantStatus {
+/** See cmd/varve/status.go. */
+interface TenantStatus extends IngestionStatus {
   limits: Record<string, number>;
   retention: string[];
   bucket?: string;
@@ -17,11 +20,8 @@ interface TenantStatus {
   /** Times are in milliseconds. */
   tooOld?: { samples: number; minTime: number; maxTime: number; lastRejected: number };
   tooOldError?: string;
-  otlpRejections?: string[];
   senderProblems?: Problem[];
   senderProblemsError?: string;
-  ingestion: { samplesPerSecond: number; rejected: { reason: string; samples: number; example: string }[] };
-  ingestionError?: string;
   resolutions: { seconds: number; blocks: number; bytes?: number; from: number; to: number }[];
   undoable?: {
     id: number;
@@ -37,15 +37,20 @@ interface TenantStatus {
 
 export function StatusPage() {
   const { version, credential, cluster } = useSession();
-  const now = useNow();
-  const tenant = useLoad((api) => api.get<TenantStatus>("status/tenant"), [now]);
+  const tenant = useLive(15, (api) => api.get<TenantStatus>("status/tenant"));
+  const head = useHead();
   // Sizes take the manifests of all of history, so they are loaded only on request, and never refreshed.
-  const [measurements, setMeasurements] = useState(0);
+  const [measuredAt, setMeasuredAt] = useState(0);
   const sizes = useLoad(
-    async (api) => (measurements ? api.get<TenantStatus>("status/tenant", { sizes: "true" }) : null),
-    [measurements],
+    async (api) => (measuredAt ? api.get<TenantStatus>("status/tenant", { sizes: "true" }) : null),
+    [measuredAt],
   );
-  const measure = <button onClick={() => setMeasurements(measurements + 1)}>Measure sizes</button>;
+  const measure = (
+    <>
+      {measuredAt > 0 && <span class="muted">As of {formatTime(measuredAt)}</span>}
+      <button onClick={() => setMeasuredAt(clock())}>Measure sizes</button>
+    </>
+  );
   const facts = [
     `Varve ${version}`,
     !cluster && "One process with all roles",
@@ -54,11 +59,13 @@ export function StatusPage() {
   return (
     <>
       <PageHeader title="Status" below={facts.filter(Boolean).join(" · ")} />
+      <Outages />
+      {tenant.data && head.data && <SeriesLimit {...tenant.data} head={head.data} />}
       {tenant.data && <TooOld {...tenant.data} />}
       {tenant.data && <SenderProblems {...tenant.data} />}
       {tenant.data && <Ingestion {...tenant.data} />}
       <Doctor />
-      <Cardinality maxSeries={tenant.data?.limits.max_series} />
+      <Cardinality head={head} maxSeries={tenant.data?.limits.max_series} />
       <div class="grid">
         <Card title="Limits" note="Of this tenant">
           <Loaded load={tenant} what="the tenant's limits">
@@ -77,11 +84,7 @@ export function StatusPage() {
       </div>
       {tenant.data?.undoable && <Undoable {...tenant.data} sized={sizes.data} />}
       <ActiveQueries />
-      {cluster && (
-        <Card title="Members">
-          <Members now={now} />
-        </Card>
-      )}
+      {cluster && <Members />}
     </>
   );
 }
@@ -115,45 +118,6 @@ function SenderProblems({ senderProblems = [], senderProblemsError }: TenantStat
   );
 }
 
-function Ingestion({ ingestion, ingestionError, otlpRejections }: TenantStatus) {
-  return (
-    <>
-      {otlpRejections && (
-        <Notice tone="bad">
-          OTLP data points were rejected or merged in the last hour, although their sender may have reported success:
-          <ul>
-            {otlpRejections.map((message) => (
-              <li key={message}>{message}</li>
-            ))}
-          </ul>
-        </Notice>
-      )}
-      {ingestionError && <Notice tone="warning">These figures are incomplete: {ingestionError}</Notice>}
-      <div class="tiles">
-        <Tile label="Ingestion rate" value={format(ingestion.samplesPerSecond)} detail="samples per second" />
-        <Tile
-          label="Rejected"
-          value={format(sum(ingestion.rejected.map((r) => r.samples)) || 0)}
-          detail={`samples in the last hour${ingestion.rejected.some((r) => !r.samples) ? ", and whole requests" : ""}`}
-        />
-      </div>
-      {ingestion.rejected.length > 0 && (
-        <Card title="Rejected samples" note="In the last hour. Senders may retry after rate_limited and unavailable.">
-          <Table
-            id="rejected"
-            rows={ingestion.rejected}
-            columns={[
-              { title: "Reason", value: (r) => r.reason },
-              { title: "Samples", unit: "number", value: (r) => r.samples || undefined },
-              { title: "Example", wrap: true, value: (r) => r.example },
-            ]}
-          />
-        </Card>
-      )}
-    </>
-  );
-}
-
 interface Problem {
   summary: string;
   fix: string;
@@ -176,13 +140,14 @@ function Doctor() {
       const range = await api.lookback(DAY);
       const [fleet] = await api.query(`max(max_over_time(${REPORTING}[${range}s]))`, clock());
       const isSmall = fleet !== undefined && fleet.value <= MAX_UNASKED_GPUS;
-      return runs > 0 || isSmall ? api.get<Diagnosis>("gpu/doctor") : null;
+      return runs > 0 || isSmall ? { ...(await api.get<Diagnosis>("gpu/doctor")), time: clock() } : null;
     },
     [runs],
   );
   const exporters = load.data?.exporters.map((e) => `${e.name} reports ${plural(e.gpus, "GPU")}.`).join(" ");
+  const note = load.data ? `${exporters} Checked on ${formatTime(load.data.time)}.` : undefined;
   return (
-    <Card title="Doctor" note={exporters} actions={<button onClick={() => setRuns(runs + 1)}>Check now</button>}>
+    <Card title="Doctor" note={note} actions={<button onClick={() => setRuns(runs + 1)}>Check now</button>}>
       <Loaded load={load} what="the doctor's findings">
         {(diagnosis) =>
           diagnosis ? (
@@ -292,98 +257,5 @@ function Undoable({ undoable = [], sized }: TenantStatus & { sized?: TenantStatu
         ]}
       />
     </Card>
-  );
-}
-
-interface ActiveQuery {
-  id: string;
-  endpoint: string;
-  query: string;
-  state: string;
-  client: string;
-  durationSeconds: number;
-  memoryBytes: number;
-  series: number;
-}
-
-function ActiveQueries() {
-  const load = useLoad((api) => api.get<ActiveQuery[]>("status/active_queries"), [useNow(5)]);
-  return (
-    <Card title="Active queries" note="On this querier, refreshed every five seconds. See varve queries cancel --help.">
-      <Loaded load={load} what="the active queries">
-        {(queries) => (
-          <Table
-            id="queries"
-            rows={queries.filter((q) => !q.endpoint.startsWith("status/"))} // Those are this page's own.
-            empty="No queries are running."
-            columns={[
-              { title: "ID", value: (q) => q.id },
-              {
-                title: "Query",
-                wrap: true,
-                value: (q) => q.query || q.endpoint,
-                render: (q) => <code>{q.query || q.endpoint}</code>,
-              },
-              { title: "State", value: (q) => q.state },
-              { title: "Client", value: (q) => q.client },
-              { title: "Series", unit: "number", value: (q) => q.series },
-              { title: "Memory", unit: "bytes", value: (q) => q.memoryBytes },
-              { title: "Duration", unit: "seconds", value: (q) => q.durationSeconds },
-            ]}
-          />
-        )}
-      </Loaded>
-    </Card>
-  );
-}
-
-/** See cluster/http.go. */
-interface Cluster {
-  name: string;
-  replicationFactor: number;
-  notReady?: string;
-  lostRanges?: string[];
-  slots: Record<"total" | "healthy" | "degraded" | "unavailable", number>;
-  members: (Labels & { alive: boolean; slotsOwned: number; blocksPendingUpload: number })[];
-}
-
-function Members({ now }: { now: number }) {
-  const load = useLoad(async (api): Promise<Cluster> => (await api.send("cluster", { format: "json" })).json(), [now]);
-  return (
-    <Loaded load={load} what="the cluster's members">
-      {({ name, replicationFactor, notReady, lostRanges, slots, members }) => (
-        <>
-          {notReady && <Notice tone="warning">Not ready: {notReady}</Notice>}
-          {lostRanges && <Notice tone="bad">Samples were lost: {lostRanges.join(", ")}</Notice>}
-          <Facts
-            facts={{
-              Cluster: name,
-              "Replication factor": replicationFactor,
-              Slots: `${slots.healthy} healthy, ${slots.degraded} degraded, ${slots.unavailable} unavailable`,
-            }}
-          />
-          <Table
-            id="members"
-            rows={members}
-            limit={20}
-            columns={[
-              { title: "Name", value: (m) => m.name },
-              { title: "Roles", value: (m) => m.roles },
-              {
-                title: "State",
-                value: (m) => m.state,
-                render: (m) => <Badge tone={m.alive && !m.error ? "good" : "bad"}>{m.alive ? m.state : "down"}</Badge>,
-              },
-              { title: "Error", wrap: true, value: (m) => m.error },
-              { title: "Zone", value: (m) => m.zone },
-              { title: "Version", value: (m) => m.version },
-              { title: "Started", value: (m) => m.started, render: (m) => formatTime(parseTime(m.started)) },
-              { title: "Slots", unit: "number", value: (m) => m.slotsOwned },
-              { title: "Pending uploads", unit: "number", value: (m) => m.blocksPendingUpload },
-            ]}
-          />
-        </>
-      )}
-    </Loaded>
   );
 }

@@ -41,7 +41,7 @@ function History({ first, last }: { first: number; last: number }) {
 
 /** Explains why the fleet is empty, and what to do about it. */
 export function NoGPUs({ time }: { time: number }) {
-  const { matchers } = useSession();
+  const { matchers, acceptsWrites } = useSession();
   const [lookback, setLookback] = useState(RECENT);
   const past = useLoad((api) => findHistory(api, time, lookback), [lookback]);
   const longest = useLoad((api) => api.lookback(EVER), []).data ?? EVER;
@@ -86,8 +86,15 @@ export function NoGPUs({ time }: { time: number }) {
             </Loaded>
             <ol>
               <li>
-                <b>Send metrics to Varve.</b> Add this to <code>prometheus.yml</code>, and reload Prometheus:
-                <pre>{remoteWrite()}</pre>
+                <b>Send metrics to Varve.</b>{" "}
+                {acceptsWrites ? (
+                  <>
+                    Add this to <code>prometheus.yml</code>, and reload Prometheus:
+                    <pre>{remoteWrite()}</pre>
+                  </>
+                ) : (
+                  "This process only serves queries, so point Prometheus' remote write at a distributor. "
+                )}
                 Before you rely on alerts, give the GPU metrics{" "}
                 <a href={`${href("runbook", { page: "guides/getting-started.md" })}#send-metrics`}>
                   a queue of their own
