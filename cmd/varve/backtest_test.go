@@ -4,6 +4,7 @@ import (
 	"crypto/sha256"
 	"encoding/json"
 	"fmt"
+	"io"
 	"net/http"
 	"testing"
 	"time"
@@ -93,6 +94,25 @@ Incidents in the time range: 2 found, 1 missed. False alarms: 1.
 	// A backfill needs the admin scope, and the token has only read.
 	_, err = s.replay("backfill", backtestFile, at(0), at(48), token)
 	require.ErrorContains(t, err, "403")
+}
+
+func TestBacktestWarnsOfSelectorsWithoutData(t *testing.T) {
+	t.Parallel()
+	s := newSimulation(t, 0)
+	s.importSeries(pastSeries{`hot{node="a"}`, pastDay(0).Add(time.Hour), pastDay(0).Add(2 * time.Hour)})
+	file := writeConfig(t, `groups: [{name: g, rules: [
+		{record: computed, expr: hot},
+		{alert: Early, expr: computed + hot},
+		{alert: Typos, expr: 'hto or hot{node="b"} or hto'}]}]`)
+	var stderr strings.Builder
+	env := cli.Env{Ctx: t.Context(), Stdout: io.Discard, Stderr: &stderr, Now: s.readClock}
+	require.NoError(t, run(env, []string{
+		"rules", "backtest", "--url=http://" + s.server.listener.Addr().String(),
+		"--start=" + pastDay(0).Format(time.RFC3339), "--end=" + pastDay(1).Format(time.RFC3339), file,
+	}))
+	require.Equal(t, 2, strings.Count(stderr.String(), "Warning:"), stderr.String())
+	require.Contains(t, stderr.String(), `{__name__="hto"} has no data in this time range (rule Typos)`)
+	require.Contains(t, stderr.String(), `node="b"} has no data`)
 }
 
 func TestReplayRejectsBadInput(t *testing.T) {

@@ -62,3 +62,41 @@ func Backtest(ctx context.Context, r Replay) (firings []Firing, err error) {
 	})
 	return firings, err
 }
+
+// CheckInputs returns a warning for each selector of a tenant's rules that has no samples in the time range, as a
+// misspelled one has. It skips the series that the replay computes itself.
+func (r Replay) CheckInputs(ctx context.Context) (warnings []string) {
+	var all []*Rule
+	for _, g := range r.Groups {
+		all = append(all, g.Rules...)
+	}
+	computed := newOverlay(all, r.Feed, r.MinTime, r.MaxTime).outputs
+	seen := map[string]bool{}
+	for _, rule := range all {
+		for _, selector := range rule.Inputs {
+			if rule.BuiltIn || seen[selector.String()] || slices.ContainsFunc(computed, selector.Overlaps) {
+				continue
+			}
+			seen[selector.String()] = true
+			if found, err := r.hasSamples(ctx, selector); err != nil {
+				warnings = append(warnings, fmt.Sprintf("cannot tell whether %s has data: %v", selector, err))
+			} else if !found {
+				warnings = append(warnings, fmt.Sprintf("%s has no data in this time range (rule %s)", selector, rule.Name))
+			}
+		}
+	}
+	return warnings
+}
+
+// hasSamples looks at the end of the time range first, which spares it from reading the whole range for most metrics.
+func (r Replay) hasSamples(ctx context.Context, s Selector) (bool, error) {
+	for _, expr := range []string{
+		fmt.Sprintf("count(%s)", s),
+		fmt.Sprintf("count(last_over_time(%s[%dms]))", s, max(1, r.MaxTime-r.MinTime)),
+	} {
+		if m, err := r.Query(ctx, Query{Expr: expr, Steps: At(r.MaxTime), Instant: true}); err != nil || len(m) > 0 {
+			return err == nil, err
+		}
+	}
+	return false, nil
+}

@@ -31,8 +31,10 @@ type Event struct {
 	Series  []string             `json:"series,omitempty"`
 	Firings []rules.Firing       `json:"firings,omitempty"`
 	Day     *recompute.DayResult `json:"day,omitempty"`
-	Error   string               `json:"error,omitempty"`
-	Done    bool                 `json:"done,omitempty"`
+	// Warnings say why a backtest may have found too little.
+	Warnings []string `json:"warnings,omitempty"`
+	Error    string   `json:"error,omitempty"`
+	Done     bool     `json:"done,omitempty"`
 }
 
 // stream starts a response of newline-delimited JSON. finish sends the last event. It always returns nil, for the
@@ -147,6 +149,9 @@ func (h *handler) serveBacktest(w http.ResponseWriter, req *http.Request, tenant
 	send(Event{Alerts: names})
 	replay.Progress = func(t int64) { send(Event{Progress: float64(t-p.start+1) / float64(p.end-p.start+1)}) }
 	firings, err := rules.Backtest(ctx, replay)
+	if err == nil {
+		send(Event{Warnings: replay.CheckInputs(ctx)})
+	}
 	for chunk := range slices.Chunk(firings, 1000) {
 		if ctx.Err() == nil { // A client that reads slowly must not keep the slot either.
 			send(Event{Firings: chunk})

@@ -186,6 +186,9 @@ func (c *rulesBacktestCmd) Run(e cli.Env) error {
 	start, end, err := c.replay(e, "backtest", url.Values{}, func(event api.Event) {
 		names = append(names, event.Alerts...)
 		firings = append(firings, event.Firings...)
+		for _, warning := range event.Warnings {
+			fmt.Fprintln(e.Stderr, "Warning:", warning)
+		}
 	})
 	if err != nil {
 		return err
