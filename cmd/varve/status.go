@@ -32,12 +32,32 @@ func (s *server) serveSession(w http.ResponseWriter, r *http.Request) {
 	if f := s.flags.Tenant; !f.Required && p.HasTenant(f.Default) {
 		defaultTenant = f.Default
 	}
-	httpapi.WriteData(w, map[string]any{
+	session := map[string]any{
 		"credential": p.Name, "tenants": p.Tenants, "matchers": matchers, "defaultTenant": defaultTenant,
 		"version": buildInfo().Version, "querier": s.queryAPI != nil, "cluster": s.cluster != nil,
 		"currency": s.flags.capacity.Currency, "scopes": p.Scopes, "links": s.links,
 		"alertmanager": len(s.flags.Alertmanager.URL) > 0, "acceptsWrites": s.flags.roles.Has(gossip.Distributor),
-	})
+	}
+	// The header may come from a gateway, whose users must not learn of each other.
+	if r.Header.Get(tenant.Header) == "" {
+		session["tenantsWithData"] = s.tenantsWithData(r.Context())
+	}
+	httpapi.WriteData(w, session)
+}
+
+// tenantsWithData returns the readable tenants of the ingesters or, if those have none, of the bucket. It is a hint for
+// which the UI waits, so it is empty rather than late or incomplete.
+func (s *server) tenantsWithData(ctx context.Context) []string {
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	names, err := s.activeTenants(ctx)
+	if err == nil && len(names) == 0 {
+		names, err = s.catalog.Tenants(ctx)
+	}
+	if err != nil {
+		return []string{}
+	}
+	return append([]string{}, s.readableTenants(ctx, names)...) // Never null in JSON.
 }
 
 // serveHealth reports what is down. It involves no tenant, so it also answers while this member cannot serve any.
@@ -157,13 +177,17 @@ func (s *server) addBucketStatus(ctx context.Context, tenant string, withSizes b
 
 // otherTenants returns the active tenants, except the given one, that the credential of ctx may read.
 func (s *server) otherTenants(ctx context.Context, tenant string) []string {
+	names, _ := s.activeTenants(ctx) // They are only a hint, and the same failure shows in tooOldError.
+	return slices.DeleteFunc(s.readableTenants(ctx, names), func(name string) bool { return name == tenant })
+}
+
+// readableTenants returns those of the tenants that still exist and that the credential of ctx may read, sorted.
+func (s *server) readableTenants(ctx context.Context, names []string) []string {
 	p := auth.FromContext(ctx)
-	others, _ := s.activeTenants(ctx) // They are only a hint, and the same failure shows in tooOldError.
-	others = slices.DeleteFunc(others, func(other string) bool {
-		return other == tenant || !p.HasTenant(other) || s.catalog.LastSeen(other).Deleted()
+	slices.Sort(names)
+	return slices.DeleteFunc(slices.Compact(names), func(name string) bool {
+		return !p.HasTenant(name) || s.catalog.LastSeen(name).Deleted()
 	})
-	slices.Sort(others)
-	return slices.Compact(others)
 }
 
 type undoableStatus struct {

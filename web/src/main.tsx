@@ -4,9 +4,10 @@ import { Field, IconButton, Search } from "./components/controls";
 import { moveThroughResults } from "./components/found";
 import { Loaded, Notice, UnheardAlerts } from "./components/layout";
 import { SilencesProvider } from "./components/silences";
-import { type Session, SessionContext, getToken, reloadIfTokenChanged, setToken, useLoad } from "./lib/api";
+import { WithTenant, knownTenants, releaseTenant } from "./components/tenant";
+import { Client, type Session, SessionContext, getToken, reloadIfTokenChanged, setToken, useLoad } from "./lib/api";
 import { ThemeContext, useThemeSetting } from "./lib/theme";
-import { currentPage, href, interceptLink, navigate, param, setParams, useLocation } from "./lib/url";
+import { currentPage, currentSubject, href, interceptLink, navigate, param, setParams, useLocation } from "./lib/url";
 import { AlertsPage } from "./pages/alerts";
 import { CapacityPage } from "./pages/capacity";
 import { FailurePage } from "./pages/failure";
@@ -56,17 +57,9 @@ function App() {
   const [theme, toggleTheme] = useThemeSetting();
   const [denial, setDenial] = useState<string>();
   useEffect(() => addEventListener("unauthorized", (e) => setDenial((e as CustomEvent).detail)), []);
-  const session = useLoad(async (api) => {
-    const session = await api.get<Session>("status/session");
-    const { tenants, defaultTenant } = session;
-    const ambiguous = tenants.length > 1 && !tenants.includes("*") && !tenants.includes(defaultTenant);
-    if (ambiguous && !param("tenant")) setParams({ tenant: tenants[0] }, "replaceState");
-    return session;
-  }, []);
+  // The session is the same for all tenants, and must load even if the URL has a bad one.
+  const session = useLoad(() => new Client(undefined, "").get<Session>("status/session"), []);
   const section = currentPage() in menu ? currentPage() : (sections[currentPage()] ?? "");
-  // A page starts afresh when its subject changes, so that it never shows the previous subject's data.
-  const subjectParams = ["tenant", "node", "uuid", "workload", "run", "id"];
-  const subject = [currentPage(), ...subjectParams.map((name) => param(name))].join("\n");
   const content = () => {
     // The runbook needs neither a credential nor a querier.
     if (currentPage() === "runbook") return <RunbookPage />;
@@ -75,7 +68,12 @@ function App() {
     if (session.error?.status === 403) return <SignIn reason={session.error.message} />;
     return (
       <Loaded load={session} what="the session">
-        {(session) => <Page key={subject} session={session} />}
+        {(session) => (
+          <WithTenant session={session}>
+            {/* A page starts afresh when its subject changes, so that it never shows the previous subject's data. */}
+            <Page key={currentSubject()} session={session} />
+          </WithTenant>
+        )}
       </Loaded>
     );
   };
@@ -141,8 +139,9 @@ function FleetSearch() {
   );
 }
 
-function Identity({ session: { tenants, defaultTenant, matchers, credential } }: { session: Session }) {
-  const named = tenants.filter((tenant) => tenant !== "*");
+function Identity({ session }: { session: Session }) {
+  const { tenants, defaultTenant, matchers, credential } = session;
+  const isSingle = tenants.length === 1 && tenants[0] !== "*";
   return (
     <>
       {matchers.length > 0 && (
@@ -155,8 +154,8 @@ function Identity({ session: { tenants, defaultTenant, matchers, credential } }:
         <Field
           label="Tenant"
           value={param("tenant")}
-          placeholder={tenants.length === 1 && named.length ? named[0] : defaultTenant}
-          suggestions={named}
+          placeholder={isSingle ? tenants[0] : defaultTenant}
+          suggestions={knownTenants(session)}
           onChange={(tenant) => setParams({ tenant: tenant.trim() })}
         />
       </label>
@@ -177,6 +176,7 @@ const SessionEnded = () => (
 function SignIn({ reason }: { reason: string }) {
   const submit = (event: Event) => {
     event.preventDefault();
+    releaseTenant();
     setToken(String(new FormData(event.target as HTMLFormElement).get("token")).trim());
   };
   return (
@@ -202,7 +202,8 @@ function isTyping(event: KeyboardEvent) {
 
 function focusSearchOnSlash(event: KeyboardEvent) {
   const search = document.querySelector<HTMLElement>("input[type=search]");
-  if (event.key !== "/" || !search || isTyping(event)) return;
+  const isSlash = event.key === "/" && !event.ctrlKey && !event.metaKey;
+  if (!isSlash || !search || isTyping(event)) return;
   event.preventDefault();
   search.focus();
 }

@@ -473,7 +473,7 @@ uiTest("capacity: prices, queries and downloads", { path: "capacity" }, async (p
   await page.getByLabel("Time range").selectOption("last-year");
   await page.getByLabel("Time range").selectOption("custom");
   await page.getByLabel("First day").fill("2020-01-01");
-  await page.getByLabel("End, exclusive").fill("2020-01-08");
+  await page.getByLabel("Last day").fill("2020-01-07");
   await shows(page.locator("main"), /Jan 1, 2020 to Jan 7, 2020.*no entries/);
   await page.getByLabel("Time range").selectOption("");
   await shows(card(page, "Teams"), "robotics");

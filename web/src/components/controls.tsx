@@ -177,7 +177,7 @@ export function TimePicker(props: { window: Window; onChange: SetWindow; instant
   const { range, end, live } = props.window;
   const age = clock() - end;
   const moveTo = (time: number) => props.onChange(range, time < clock() ? Math.round(time) : undefined);
-  const lengths = ["1h", "6h", "1d", "7d", "30d", "1y"];
+  const lengths = ["10m", "30m", "1h", "6h", "1d", "7d", "30d", "1y"];
   const current = formatDuration(range, 2);
   return (
     <div class="controls">

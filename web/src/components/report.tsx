@@ -4,7 +4,7 @@ import { Client, type Labels, type Load, useLoad, useSession } from "../lib/api"
 import { type Unit, format, formatDate, formatTimeWithoutZone } from "../lib/format";
 import { tableLink } from "../lib/links";
 import { around, during, links, states } from "../lib/model";
-import { DAY, clock, parseTime, timeParam } from "../lib/time";
+import { DAY, addDays, clock, parseTime, timeParam } from "../lib/time";
 import { type Params, appendPrices, href, param, search, setParams } from "../lib/url";
 import { Chart, type Line } from "./chart";
 import { DownloadButton, Field, Select } from "./controls";
@@ -108,6 +108,13 @@ const wallClock = (text: string) => parseTime(text.slice(0, 16));
 /** Returns the start of a timestamp's day, at the same offset from UTC. */
 export const midnight = (time: string) => time.replace(/T[\d:]+/, "T00:00:00");
 
+/** Returns the last day of a range with this exclusive end, or "" if the end is neither a date nor a timestamp. */
+function lastDayBefore(end: string) {
+  if (!dayOf(end)) return "";
+  const isMidnight = !end.includes("T") || end.includes("T00:00");
+  return addDays(end, isMidnight ? -1 : 0);
+}
+
 /** only names the one choice, besides the price, that applies to a view without the usual report. */
 export function ReportControls({ report, only }: { report?: Report; only?: "range" | "cluster" }) {
   // Without a time range, the querier would load all of history.
@@ -123,11 +130,16 @@ export function ReportControls({ report, only }: { report?: Report; only?: "rang
   const field = (name: string, label: string, props = {}) => (
     <Field label={label} value={param(name)} onChange={(value) => setParams({ [name]: value })} {...props} />
   );
-  // A link from another page may have Unix times instead.
-  const dateOf = (name: "start" | "end") => ({
-    type: "date",
-    value: timeParam(name) ? (report?.[name].slice(0, 10) ?? "") : param(name),
-  });
+  // A link from another page may have Unix times instead of dates.
+  const timeOf = (name: "start" | "end") => (timeParam(name) ? (report?.[name] ?? "") : param(name));
+  const days = [
+    field("start", "First day", { type: "date", value: timeOf("start").slice(0, 10) }),
+    field("end", "Last day", {
+      type: "date",
+      value: lastDayBefore(timeOf("end")),
+      onChange: (day: string) => setParams({ end: day && addDays(day, 1) }),
+    }),
+  ];
   const setRange = (range: string) => {
     const start = (report?.start ?? new Date((clock() - 30 * DAY) * 1000).toISOString()).slice(0, 10);
     setParams(range === "custom" ? { range: "", start, end: "" } : { range, start: "", end: "" });
@@ -135,7 +147,7 @@ export function ReportControls({ report, only }: { report?: Report; only?: "rang
   const range = (
     <>
       <Select label="Time range" options={ranges} value={custom ? "custom" : param("range")} onChange={setRange} />
-      {custom && [field("start", "First day", dateOf("start")), field("end", "End, exclusive", dateOf("end"))]}
+      {custom && days}
     </>
   );
   const cluster = (param("cluster") || clusters.data?.[1]) && (
@@ -175,8 +187,7 @@ export function ReportControls({ report, only }: { report?: Report; only?: "rang
 }
 
 export function describePeriod({ start, end, timezone, estimate, prices, provisionalFrom }: Report) {
-  // The end is exclusive, so a report that ends at midnight has the day before as its last.
-  const last = dayOf(end) - (end.includes("T00:00") ? DAY / 2 : 0);
+  const last = dayOf(lastDayBefore(end));
   const from = new Date(provisionalFrom ?? end).toLocaleString("en-US", {
     timeZone: timezone === "Local" ? undefined : timezone,
     dateStyle: "medium",

@@ -2,7 +2,7 @@
 import type { ComponentChildren } from "preact";
 import { useState } from "preact/hooks";
 import { Client, type Labels, useLoad, useSession } from "../lib/api";
-import { formatSpan } from "../lib/format";
+import { formatSpan, plural } from "../lib/format";
 import { groupBy } from "../lib/math";
 import { subjectOf } from "../lib/model";
 import {
@@ -11,14 +11,18 @@ import {
   SilencesContext,
   alertKey,
   alertmanagerLink,
+  covers,
+  loadAlertingRules,
   loadExternalAlerts,
   loadSilences,
+  pick,
+  scopeOf,
   targetOf,
   useSilences,
 } from "../lib/silences";
 import { clock, parseTime, useNow } from "../lib/time";
 import { Segmented, Select } from "./controls";
-import { Dialog, LabelList, Notice } from "./layout";
+import { Badge, Dialog, LabelList, Notice } from "./layout";
 
 /** Loads the silences for a page, which does not wait for them. Until they are known, no alert counts as silenced. */
 export function SilencesProvider({ children }: { children: ComponentChildren }) {
@@ -138,9 +142,14 @@ export function SilenceNote({ silence }: { silence?: Silence }) {
   return (
     <span class="silence">
       {silence.planned ? "Silence planned" : "Silenced"} by <b>{silence.createdBy}</b> {when}: <q>{silence.comment}</q>{" "}
-      <ExpireButton key={silence.id} silence={silence} />
+      {silence.target && <Scope target={silence.target} />} <ExpireButton key={silence.id} silence={silence} />
     </span>
   );
+}
+
+function Scope({ target }: { target: Labels }) {
+  const scope = scopeOf(target);
+  return scope ? <Badge tone={target.uuid ? undefined : "warning"}>{scope}</Badge> : null;
 }
 
 function ExpireButton({ silence }: { silence: Silence }) {
@@ -165,12 +174,14 @@ function ExpireButton({ silence }: { silence: Silence }) {
   );
 }
 
-/** Says exactly what a silence will match. */
-function Target({ target }: { target: Labels }) {
+/** Says exactly what a silence will match, and how many of the active alerts do, once those are known. */
+function Target({ target, active }: { target: Labels; active?: Labels[] }) {
   const { alertname: _name, ...labels } = target;
+  const count = active?.filter((alert) => covers(target, alert)).length;
   return (
     <span>
-      <b>{targetName(target)}</b> {subjectOf(labels) && `on ${subjectOf(labels)!.name}`}
+      <b>{targetName(target)}</b> {subjectOf(labels) && `on ${subjectOf(labels)!.name}`} <Scope target={target} />{" "}
+      {count !== undefined && <span class="muted">Covers {plural(count, "active alert")} now.</span>}
       <LabelList labels={labels} />
     </span>
   );
@@ -198,6 +209,7 @@ function SilenceDialog({ alerts, subject, onClose }: Proposal & { onClose(): voi
   const [warnings, setWarnings] = useState<string[]>([]);
   const [done, setDone] = useState(false);
   const [busy, setBusy] = useState(false);
+  const rules = useLoad(loadAlertingRules, []);
   // Each becomes a silence of its own.
   const byKey = new Map(choices.map((alert) => [alertKey(alert), alert]));
   const isWhole = choices.some((choice) => !choice.alertname);
@@ -233,8 +245,7 @@ function SilenceDialog({ alerts, subject, onClose }: Proposal & { onClose(): voi
     else onClose();
   };
   // Whoever picks single alerts no longer means the whole subject.
-  const addAlert = (alertname: string) =>
-    setChoices([...choices.filter((c) => c.alertname), { ...subject, alertname }]);
+  const addAlert = (alert: Labels) => setChoices([...choices.filter((c) => c.alertname), alert]);
   const chooseDuration = (chosen: string) => {
     setDuration(chosen);
     setUntil("");
@@ -271,10 +282,11 @@ function SilenceDialog({ alerts, subject, onClose }: Proposal & { onClose(): voi
         {[...byKey].map(([key, alert]) => (
           <label key={key} class="choice">
             <input type="checkbox" name="alert" value={key} defaultChecked />
-            <Target target={targetOf(alert)} />
+            <Target target={targetOf(alert)} active={rules.data?.active} />
           </label>
         ))}
-        {subject && <AlertPicker label={isWhole ? "Silence only one alert" : "Add an alert"} onPick={addAlert} />}
+        {rules.error && <Notice tone="warning">Cannot list the rules and alerts: {rules.error.message}</Notice>}
+        {subject && <AlertPickers {...{ subject, isWhole }} names={rules.data?.names ?? []} onPick={addAlert} />}
         <Segmented label="Duration" options={durations} value={until ? "" : duration} onChange={chooseDuration} />
         <div class="controls">
           <label class="field">
@@ -305,12 +317,21 @@ function SilenceDialog({ alerts, subject, onClose }: Proposal & { onClose(): voi
   );
 }
 
-/** Offers the alerts that do not fire yet, for example before a reboot. */
-function AlertPicker({ label, onPick }: { label: string; onPick(name: string): void }) {
-  type Rules = { groups: { rules: { name: string }[] }[] };
-  const { data, error } = useLoad((api) => api.get<Rules>("rules", { type: "alert", exclude_alerts: "true" }), []);
-  if (error) return <Notice tone="bad">{error.message}</Notice>;
-  const names = data?.groups.flatMap((g) => g.rules.map((r) => r.name)).sort() ?? [];
-  const options = Object.fromEntries([["", `${label}…`], ...names.map((name) => [name, name])]);
-  return <Select label={label} options={options} value="" onChange={onPick} />;
+/**
+ * Offers the alerts that do not fire yet, for example before a reboot. An alert without a GPU's labels can only be
+ * silenced for the whole node, so a GPU has a separate choice for that.
+ */
+function AlertPickers(props: { subject: Labels; isWhole: boolean; names: string[]; onPick(alert: Labels): void }) {
+  const { subject, isWhole, names, onPick } = props;
+  const picker = (label: string, labels: Labels) => {
+    const options = Object.fromEntries([["", `${label}…`], ...names.map((name) => [name, name])]);
+    return <Select {...{ label, options }} value="" onChange={(alertname) => onPick({ ...labels, alertname })} />;
+  };
+  if (!subject.uuid) return picker(isWhole ? "Silence only one alert" : "Add an alert", subject);
+  return (
+    <>
+      {picker("Add an alert of this GPU", subject)}
+      {picker("Add an alert of the whole node", pick(subject, ["cluster", "node"]))}
+    </>
+  );
 }

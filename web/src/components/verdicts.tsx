@@ -22,7 +22,7 @@ function statusOf(v: Verdict) {
   if (!v.endedBy) return v.pending ? "Pending" : "In force";
   const end = v.endedBy.pending ? "Will end with the pending" : "Ended with";
   if (isWithdrawn(v)) return `${end} withdrawal ${v.endedBy.number} ${byline(v.endedBy)}`;
-  return `Replaced by verdict ${v.endedBy.number}`;
+  return `${v.endedBy.pending ? "Will be replaced by the pending" : "Replaced by"} verdict ${v.endedBy.number}`;
 }
 
 /** Shows the backfill that a verdict or its withdrawal waits for, if any. */

@@ -23,6 +23,8 @@ export interface Session {
   version: string;
   credential: string;
   tenants: string[];
+  /** Those that the credential may read. It is absent behind a gateway that sets the tenant. */
+  tenantsWithData?: string[];
   defaultTenant: string;
   /** If there are any, the credential is "restricted": it sees only the series that match, such as one team's. */
   matchers: string[];
@@ -76,22 +78,30 @@ export function reloadIfTokenChanged() {
 }
 
 /** Like fetch, with the credential and the tenant. A 401 response also dispatches "unauthorized" on the window. */
-export async function authorizedFetch(url: RequestInfo, init: RequestInit = {}) {
+export async function authorizedFetch(url: RequestInfo, init: RequestInit = {}, tenant = param("tenant")) {
   const headers = new Headers(init.headers);
   headers.set("X-Requested-With", "fetch"); // Keeps the browser from asking for a password itself.
   if (getToken()) headers.set("Authorization", `Bearer ${getToken()}`);
-  if (param("tenant")) headers.set("X-Scope-OrgID", param("tenant"));
+  if (tenant) headers.set("X-Scope-OrgID", tenant);
   const response = await fetch(url, { ...init, headers });
   if (response.status === 401) dispatchEvent(new CustomEvent("unauthorized", { detail: await errorText(response) }));
   return response;
 }
 
+const isWebPage = (response: Response) => response.headers.get("Content-Type")?.startsWith("text/html");
+
+const fromProxy = ({ status, statusText }: Response) =>
+  `A proxy answered in place of Varve, with ${`${status} ${statusText}`.trim()}.`;
+
+/** Returns Varve's own message, which is in JSON or one line of plain text. A proxy's page is not for reading here. */
 async function errorText(response: Response): Promise<string> {
-  const text = await response.clone().text();
+  const text = (await response.clone().text()).trim();
   try {
-    return JSON.parse(text).error ?? text;
+    const { error } = JSON.parse(text);
+    return typeof error === "string" ? error : fromProxy(response);
   } catch {
-    return `${response.status} ${response.statusText} ${text.slice(0, 300)}`; // Probably from a proxy.
+    const isPlainLine = /^[^<\n]{1,300}$/.test(text);
+    return isPlainLine ? `${response.status} ${response.statusText} ${text}` : fromProxy(response);
   }
 }
 
@@ -102,10 +112,14 @@ export const isUnheard = (warning: string) => /^alerts [\w ,]+ nobody is notifie
 export class Client {
   readonly warnings = new Set<string>();
 
-  constructor(private signal?: AbortSignal) {}
+  constructor(
+    private signal?: AbortSignal,
+    private tenant = param("tenant"),
+  ) {}
 
   async send(path: string, params: Params = {}, init: RequestInit = {}) {
-    const response = await authorizedFetch(path + search(params), { ...init, signal: this.signal }).catch((error) => {
+    const request = authorizedFetch(path + search(params), { ...init, signal: this.signal }, this.tenant);
+    const response = await request.catch((error) => {
       throw new APIError(`Cannot reach Varve for ${path}: ${error.message}`, 0);
     });
     if (!response.ok) throw new APIError(await errorText(response), response.status);
@@ -115,6 +129,7 @@ export class Client {
   /** Returns the data of an endpoint under /api/v1. */
   async get<T>(path: string, params: Params = {}, init?: RequestInit): Promise<T> {
     const response = await this.send(`api/v1/${path}`, params, init);
+    if (isWebPage(response)) throw new APIError(fromProxy(response), response.status);
     const body = await response.json();
     for (const warning of [...(body.warnings ?? []), ...(body.infos ?? [])]) this.warnings.add(warning);
     return body.data;
@@ -156,6 +171,7 @@ export class Client {
   /** Yields the objects of a response in newline-delimited JSON. */
   async *stream<T>(path: string, params: Params, body: string): AsyncGenerator<T> {
     const response = await this.send(`api/v1/${path}`, params, { method: "POST", body });
+    if (isWebPage(response)) throw new APIError(fromProxy(response), response.status);
     const reader = response.body!.pipeThrough(new TextDecoderStream()).getReader();
     let unfinishedLine = "";
     while (true) {

@@ -41,6 +41,13 @@ export async function loadSilences(api: Client): Promise<SilenceList> {
   return { silences, muted };
 }
 
+/** Returns the names of Varve's alerting rules, and the labels of their pending and firing alerts. */
+export async function loadAlertingRules(api: Client) {
+  type Response = { groups: { rules: { name: string; alerts?: { labels: Labels }[] }[] }[] };
+  const rules = (await api.get<Response>("rules", { type: "alert" })).groups.flatMap((g) => g.rules);
+  return { names: rules.map((r) => r.name).sort(), active: rules.flatMap((r) => r.alerts ?? []).map((a) => a.labels) };
+}
+
 /** The firing alerts that Prometheus has sent; see ruler/api/external.go. */
 interface ExternalAlerts {
   /** By alertKey. */
@@ -64,7 +71,24 @@ export function pick(labels: Partial<Labels>, names: string[]): Labels {
   return Object.fromEntries(names.filter((name) => labels[name]).map((name) => [name, labels[name]!]));
 }
 
-/** What the dialog offers to silence. With a subject, it also offers that subject's other alerts. */
+/** The labels that narrow a silence to a part of a node or a rack. */
+const PARTS = ["gpu", "device", "port", "cdu", "loop", "team", "namespace", "workload", "pod"];
+
+/** Names the hardware that a silence covers, which an alert's name does not tell. */
+export function scopeOf(target: Labels) {
+  if (target.uuid) return "One GPU";
+  if (PARTS.some((name) => target[name])) return undefined;
+  if (target.node) return "Whole node";
+  return target.rack && "Whole rack";
+}
+
+/** Reports whether a silence would match an alert. That of a whole place also takes an alert without a cluster. */
+export function covers(target: Labels, alert: Labels) {
+  const labels: Labels = target.alertname ? alert : { cluster: target.cluster, ...alert };
+  return Object.entries(target).every(([name, value]) => labels[name] === value);
+}
+
+/** What the dialog offers to silence. With a subject, it also offers other alerts of that, and of a GPU's node. */
 export interface Proposal {
   /** One without an alertname stands for a whole node or rack. */
   alerts: Labels[];

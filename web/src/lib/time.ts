@@ -105,4 +105,8 @@ export function useWindow(defaultRange = 6 * HOUR, refresh = MINUTE) {
 export const setWindow: SetWindow = (range, end) =>
   setParams({ range: formatDuration(range), end, start: undefined, at: undefined });
 
+/** Moves a date such as 2025-01-31, or the date of a timestamp, by some days. */
+export const addDays = (date: string, days: number) =>
+  new Date(Date.parse(date.slice(0, 10)) + days * DAY * 1000).toISOString().slice(0, 10);
+
 export const parseTime = (text: string) => Date.parse(text) / 1000;

@@ -1,5 +1,6 @@
 // The URL holds all state that another person needs in order to see the same view.
 import { useEffect, useReducer } from "preact/hooks";
+import { pushEntry } from "./scroll";
 
 export type Params = Record<string, string | number | undefined>;
 
@@ -42,9 +43,19 @@ export const href = (page: string, params: Params = {}) => `./${page}${search({ 
 export const withParams = (params: Params) =>
   href(currentPage(), { ...Object.fromEntries(new URLSearchParams(location.search)), ...params });
 
+/** Identifies the current page and what it is about. */
+export const currentSubject = () =>
+  [currentPage(), ...["tenant", "node", "uuid", "workload", "run", "id"].map((name) => param(name))].join("\n");
+
+/** Identifies what a reader takes for one document. Other parameters change only a part of it. */
+const currentDocument = () =>
+  [currentSubject(), ...["tab", "page", "cluster", "rack", "team", "department"].map((name) => param(name))].join("\n");
+
+/** Follows a link. Another document starts at its top. */
 export function navigate(url: string) {
-  history.pushState(null, "", url);
-  scrollTo(0, 0);
+  const previous = currentDocument();
+  pushEntry(url);
+  if (currentDocument() !== previous) scrollTo(0, 0);
   notify();
 }
 
@@ -52,8 +63,8 @@ export function navigate(url: string) {
 export function setParams(params: Params, mode: "pushState" | "replaceState" = "pushState") {
   const url = location.pathname + search({ ...Object.fromEntries(new URLSearchParams(location.search)), ...params });
   const isUnchanged = url === location.pathname + location.search;
-  if (isUnchanged || mode === "replaceState") history.replaceState(null, "", url);
-  else history.pushState(null, "", url);
+  if (isUnchanged || mode === "replaceState") history.replaceState(history.state, "", url);
+  else pushEntry(url);
   notify();
 }
 

@@ -15,6 +15,7 @@ interface Event {
   progress?: number;
   alerts?: string[];
   firings?: { labels: Labels; start: string; end: string; ongoing?: boolean }[];
+  warnings?: string[];
   error?: string;
   done?: boolean;
 }
@@ -31,9 +32,11 @@ const STRIP_LENGTH = 300;
 
 /** Edits a rule file. It is tested once it is in the URL, so links to a backtest show its result. */
 export function Backtest() {
-  const [text, setText] = useState(example);
+  const file = param("rules");
+  const range = parseDuration(param("range")) || 7 * DAY;
+  const [text, setText] = useState(file || example);
   const [runs, setRuns] = useState(0);
-  useEffect(() => setText(param("rules", example)), [param("rules")]);
+  useEffect(() => setText(file || example), [file]);
   const submit = (event: SubmitEvent) => {
     event.preventDefault();
     setParams({ rules: text });
@@ -61,7 +64,7 @@ export function Backtest() {
           </div>
         </form>
       </Card>
-      {param("rules") && <Result key={runs} file={param("rules")} range={parseDuration(param("range")) || 7 * DAY} />}
+      {file && <Result key={runs} file={file} range={range} edited={text !== file} />}
     </>
   );
 }
@@ -75,6 +78,7 @@ async function backtest(api: Client, file: string, range: number, onProgress: (f
     if (event.error) throw new Error(event.error);
     names.push(...(event.alerts ?? []));
     for (const f of event.firings ?? []) firings.push({ ...f, start: parseTime(f.start), end: parseTime(f.end) });
+    for (const warning of event.warnings ?? []) api.warnings.add(warning);
     if (event.progress) onProgress(event.progress);
     if (!event.done) continue;
 
@@ -91,7 +95,7 @@ async function backtest(api: Client, file: string, range: number, onProgress: (f
   throw new Error("The response ended early.");
 }
 
-function Result({ file, range }: { file: string; range: number }) {
+function Result({ file, range, edited }: { file: string; range: number; edited: boolean }) {
   const [progress, setProgress] = useState(0);
   const load = useLoad(
     (api) => {
@@ -102,7 +106,7 @@ function Result({ file, range }: { file: string; range: number }) {
   );
   if (load.loading) return <progress aria-label="Backtest" value={progress} />;
   return (
-    <Loaded load={load} what="the backtest">
+    <Loaded load={load} what="the backtest" edited={edited}>
       {({ start, end, alerts, firings }) => (
         <>
           <Card

@@ -25,7 +25,7 @@ import {
 import { VerdictList } from "../components/verdicts";
 import type { Labels } from "../lib/api";
 import { formatDate } from "../lib/format";
-import { DAY } from "../lib/time";
+import { DAY, addDays } from "../lib/time";
 import { choice, param, setParams, withParams } from "../lib/url";
 import { Plan } from "./plan";
 
@@ -230,5 +230,3 @@ function ForecastCard({ forecast, report }: { forecast: Forecast; report: Report
     </Card>
   );
 }
-
-const addDays = (date: string, days: number) => new Date(Date.parse(date) + days * DAY * 1000).toISOString();

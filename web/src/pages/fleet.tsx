@@ -34,7 +34,7 @@ import {
 import { type Filter, type Group, MAX_ROWS, Overview, type Summary, total } from "../lib/overview";
 import { pick } from "../lib/silences";
 import { useTheme } from "../lib/theme";
-import { DAY, HOUR, type Window, setWindow, steps, timeParam, useWindow } from "../lib/time";
+import { DAY, HOUR, type Window, clock, setWindow, steps, timeParam, useWindow } from "../lib/time";
 import { choice, param, setParams } from "../lib/url";
 import { NoGPUs } from "./welcome";
 
@@ -66,8 +66,9 @@ function untilShown(window: Window): Window {
 
 export function FleetPage() {
   const restricted = useSession().matchers.length > 0;
-  const window = useWindow(param("rack") ? 2 * HOUR : DAY); // A rack overheats within minutes.
-  const shown = untilShown(window);
+  const chosen = useWindow(param("rack") ? 2 * HOUR : DAY); // A rack overheats within minutes.
+  const shown = untilShown(chosen);
+  const window = chosen.live ? shown : chosen; // The charts of a past instant never follow the clock.
   const { end: time, live } = shown;
   const load = useLoad(
     async (api) => {
@@ -348,13 +349,17 @@ function Legend({ coloring: { ramp, keys } }: { coloring: Coloring }) {
   );
 }
 
-/** Chooses the instant that the page shows. Its last position is the end of the window. */
+/**
+ * Chooses the instant that the page shows, and fixes the window's end, so that a link shows the same charts later. Its
+ * last position is the end of the window, which follows the clock again if it is still the present.
+ */
 function Slider({ window }: { window: Window }) {
   const times = steps(window);
   const end = times.at(-1)!;
-  const [time, setTime] = useDraft(timeParam("at") ?? end, (t) =>
-    setParams({ at: t < end ? t : undefined }, "replaceState"),
-  );
+  const [time, setTime] = useDraft(timeParam("at") ?? end, (t) => {
+    const isPresent = t === end && clock() < window.end + window.step;
+    setParams({ at: t < end ? t : undefined, end: isPresent ? undefined : window.end }, "replaceState");
+  });
   const text = time === end && window.live ? "Now" : formatTime(time);
   return (
     <div class="slider">

@@ -220,7 +220,7 @@ export function GPUPage() {
         <SilenceButton
           text="Silence GPU"
           alerts={firing.filter((l) => l.uuid)}
-          subject={first?.node ? nodeOf(first) : undefined}
+          subject={first?.node ? pick(first, ["cluster", "node", "uuid"]) : undefined}
         />
         <TimePicker window={window} onChange={setWindow} />
       </PageHeader>
