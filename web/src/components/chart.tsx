@@ -3,15 +3,18 @@ import { useContext, useLayoutEffect, useRef, useState } from "preact/hooks";
 import uPlot from "uplot";
 import "uplot/dist/uPlot.min.css";
 import type { Value } from "../lib/api";
-import { type Unit, dateFormat, format, formatDate, formatTime } from "../lib/format";
+import { type Unit, dateFormat, format, formatDate, zoneName } from "../lib/format";
 import { clamp, groupBy, max, min } from "../lib/math";
 import { category, cssValue, useTheme } from "../lib/theme";
-import { DAY, HOUR, MINUTE, type SetWindow } from "../lib/time";
+import { DAY, HOUR, MINUTE, type SetWindow, clock } from "../lib/time";
 import { Empty, Swatch, Tooltip, useWidth } from "./layout";
+import { selectByTouch } from "./touch";
 
 export interface Line {
   label: string;
   values: Value[];
+  /** Follows the label in the legend. */
+  note?: string;
   /** The name of a CSS variable. */
   color?: string;
   /** Makes the line an estimate: dashed, in a band that reaches this far above and below it. */
@@ -90,11 +93,13 @@ function Plot(props: ChartProps) {
     options.hooks!.setSelect = [
       (u) => {
         const [from, to] = [u.select.left, u.select.left + u.select.width].map((x) => u.posToVal(x, "x"));
-        if (u.select.width > 4) latest.current.onZoom?.(Math.ceil((to - from) / MINUTE) * MINUTE, Math.round(to));
+        const end = to < clock() ? Math.round(to) : undefined;
+        if (u.select.width > 4) latest.current.onZoom?.(Math.ceil((to - from) / MINUTE) * MINUTE, end);
         u.setSelect({ left: 0, top: 0, width: 0, height: 0 }, false);
       },
     ];
     const plot = new uPlot(options, data, ref.current!);
+    if (props.onZoom) selectByTouch(plot);
     return () => {
       plot.destroy();
       setCursor(undefined);
@@ -106,7 +111,7 @@ function Plot(props: ChartProps) {
       <div ref={ref} role="img" aria-label="Chart" style={{ height: `${props.height ?? 190}px` }} />
       {cursor && props.times[cursor.index] && (
         <Tooltip x={cursor.x} y={cursor.y}>
-          <b>{(props.days ? formatDate : formatTime)(props.times[cursor.index])}</b>
+          <b>{(props.days ? formatDate : formatInstant)(props.times[cursor.index])}</b>
           {nearest(lines, cursor.index, cursor.value, props.kind).map((line) => (
             <div class="row">
               <Swatch color={line.color!} />
@@ -128,6 +133,7 @@ function Plot(props: ChartProps) {
             >
               <Swatch color={line.color!} />
               {line.label}
+              {line.note && <b class="nowrap">&ensp;{line.note}</b>}
             </button>
           ))}
           {!allNames && props.lines.length > MAX_LEGEND && (
@@ -190,6 +196,8 @@ const tickFormats = {
   day: dateFormat({ month: "short", day: "numeric" }),
   month: dateFormat({ month: "short", year: "numeric" }),
 };
+
+const formatInstant = (time: number) => `${formatDate(time)}, ${tickFormats.second(time)} ${zoneName(time)}`;
 
 function timeTick(time: number, spacing: number) {
   if (spacing >= 28 * DAY) return tickFormats.month(time);

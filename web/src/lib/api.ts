@@ -108,6 +108,23 @@ async function errorText(response: Response): Promise<string> {
 /** Recognizes the warnings NoAlertmanager and NoDelivery of ruler/alertmanager. */
 export const isUnheard = (warning: string) => /^alerts [\w ,]+ nobody is notified: [\w .'-]+$/.test(warning);
 
+/** Returns the parameters of a range query over a window. */
+export function stepParams(window: Window) {
+  const times = steps(window);
+  return { start: times[0], end: times.at(-1)!, step: window.step };
+}
+
+/** Returns the value of a series at each step of a window, or null where it has no finite one. */
+export function valuesAtSteps(series: RawSeries, window: Window) {
+  const times = steps(window);
+  const values = Array<Value>(times.length).fill(null);
+  for (const [time, text] of series.values ?? []) {
+    const value = Number(text);
+    if (isFinite(value)) values[Math.round((time - times[0]) / window.step)] = value;
+  }
+  return values;
+}
+
 /** Makes the requests of one load, and collects their warnings. */
 export class Client {
   readonly warnings = new Set<string>();
@@ -146,19 +163,9 @@ export class Client {
   }
 
   async queryRange(query: string, window: Window, params?: Params): Promise<Series[]> {
-    const times = steps(window);
-    const range = { start: times[0], end: times.at(-1), step: window.step };
-    const { result } = await this.post<{ result: RawSeries[] }>("query_range", { query, ...range, ...params });
-    return result.map((s) => {
-      if (s.histograms) this.warnings.add("Native histograms are not drawn. Use histogram_quantile, or the table.");
-      const values = Array<Value>(times.length).fill(null);
-      for (const [time, text] of s.values ?? []) {
-        const value = Number(text);
-        const index = Math.round((time - times[0]) / window.step);
-        if (isFinite(value)) values[index] = value;
-      }
-      return { labels: s.metric, values };
-    });
+    const request = { query, ...stepParams(window), ...params };
+    const { result } = await this.post<{ result: RawSeries[] }>("query_range", request);
+    return result.map((s) => ({ labels: s.metric, values: valuesAtSteps(s, window) }));
   }
 
   /** Shortens how far a page looks back by itself, so that the range and one step fit the tenant's max_query_length. */

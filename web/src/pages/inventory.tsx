@@ -3,6 +3,7 @@ import { Badge, Card, Loaded, PageHeader } from "../components/layout";
 import { columns } from "../components/panels";
 import { Table } from "../components/table";
 import { Client, type Labels, type Sample, matchingWords, selector, useLoad, useSession } from "../lib/api";
+import { csvCell } from "../lib/csv";
 import { compareText, format, plural } from "../lib/format";
 import { FAULT, compareLocations } from "../lib/model";
 import { total } from "../lib/overview";
@@ -40,9 +41,6 @@ async function loadInventory(api: Client, gpus: string, time: number) {
     total(faults.filter((s) => s.labels.model === model && s.labels.driver === driver));
   return { groups, faultsOf, some };
 }
-
-/** Quotes a cell, and keeps a spreadsheet from running it as a formula. */
-const csvCell = (text = "") => `"${text.replace(/^[=+\-@\t\r]/, "'$&").replaceAll('"', '""')}"`;
 
 async function exportCSV(gpus: string, time: number) {
   const api = new Client();
