@@ -10,8 +10,9 @@ const MAX_COUNTED = 10_000;
 
 /** Returns the metrics that have recent samples, those with the most series first. */
 async function loadMetrics(api: Client) {
+  const start = clock() - (await api.lookback(2 * DAY));
   const [names, families, head] = await Promise.all([
-    api.get<string[]>("label/__name__/values", { start: clock() - (await api.lookback(2 * DAY)) }),
+    api.get<string[]>("label/__name__/values", { start }),
     api.get<Record<string, { type: string; help: string }[]>>("metadata"),
     // The list is of use without counts, which Varve has only for one tenant at a time.
     api

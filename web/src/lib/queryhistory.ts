@@ -6,7 +6,8 @@ const MAX_QUERIES = 50;
 
 /** A query can name jobs and people, so each credential has its own history in each tenant. */
 export function queryHistory({ credential, defaultTenant, tenants }: Session) {
-  const key = `varve.queries:${JSON.stringify([baseURL(), credential, param("tenant") || defaultTenant || tenants[0]])}`;
+  const tenant = param("tenant") || defaultTenant || tenants[0];
+  const key = `varve.queries:${JSON.stringify([baseURL(), credential, tenant])}`;
   const list = (): string[] => JSON.parse(localStorage.getItem(key) ?? "[]");
   const add = (query: string) =>
     localStorage.setItem(key, JSON.stringify([...new Set([query, ...list()])].slice(0, MAX_QUERIES)));
