@@ -234,7 +234,7 @@ func TestBudgetsInEachFormat(t *testing.T) {
 		"table=budgets&currency=USD":    "budgets are in EUR",
 		"table=budgets&team=x":          "the ledger has no team",
 		"table=budgets&department=x":    "has no department",
-		"table=teams&department=x":      "department applies only",
+		"table=teams&department=x":      "department does not apply to the table teams",
 		"table=growth":                  "needs a team or a department",
 		"table=growth&department=sales": "has no department",
 	} {

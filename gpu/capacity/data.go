@@ -1,6 +1,7 @@
 package capacity
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -11,6 +12,7 @@ import (
 	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/gpu/failure"
 	"github.com/varvedb/varve/gpu/ledger"
+	"github.com/varvedb/varve/gpu/run"
 	"github.com/varvedb/varve/pkg/rules"
 )
 
@@ -22,6 +24,7 @@ type data struct {
 	teams, energy, users, workloads, racks, stranded tally.Amounts
 	// The number of all workloads. The field workloads may have only the top-ranked ones; see readWorkloads.
 	workloadCount            tally.Amounts
+	jobNames                 tally.Amounts // Of Slurm jobs, whose workload is only a number.
 	teamUsage, workloadUsage usage
 	candidates               candidates
 	failureData
@@ -131,9 +134,18 @@ const maxUnranked = 5000
 func (r *Request) readWorkloads(rd *tally.Reader, d *data) error {
 	const metric = ledger.WorkloadSeconds
 	allocated := tally.InState(tally.AllocatedStates...)
+	all := r.Total(metric, byWorkload, allocated)
+	figure := r.order(d, metric, byWorkload, nil).Query
+	if empty := (builder{r, d}).workloads(); !r.hasOwnOrder(empty.ID) {
+		if err := r.arrange(empty); err != nil { // Refuse an unknown column before reading everything.
+			return err
+		}
+		figure = empty.Columns[empty.indexOf(r.rows.Sort)].Query
+	}
 	// A limit of 0 shows all rows. If the count is skipped, its sum is 0, and all workloads are read.
-	if r.limit > 0 && r.limit < maxUnranked {
-		if err := rd.Instant(&d.workloadCount, "count("+r.Total(metric, byWorkload, allocated)+")", r.End); err != nil {
+	wantsLargest := figure != "" && !r.rows.IsAscending && len(r.rows.Words) == 0
+	if wantsLargest && r.limit > 0 && r.limit < maxUnranked-r.rows.Offset {
+		if err := rd.Instant(&d.workloadCount, "count("+all+")", r.End); err != nil {
 			return err
 		}
 	}
@@ -142,9 +154,8 @@ func (r *Request) readWorkloads(rd *tally.Reader, d *data) error {
 	}
 	var named []string
 	if d.workloadCount.Sum() > maxUnranked {
-		var top tally.Amounts
-		ranking := fmt.Sprintf("topk(%d, %s)", r.limit, r.order(d, metric, byWorkload, nil).Query)
-		if err := rd.Instant(&top, ranking, r.End); err != nil {
+		top, err := r.rank(rd, figure, all)
+		if err != nil {
 			return err
 		}
 		// This matches the name alone, so it may also read namesakes of the top workloads, as in other clusters.
@@ -153,8 +164,31 @@ func (r *Request) readWorkloads(rd *tally.Reader, d *data) error {
 	if err := r.readUsage(rd, &d.workloadUsage, workloadUsage, byWorkload, named...); err != nil {
 		return err
 	}
-	by := append(slices.Clip(byWorkload), "model", "state")
+	names := r.Peak(run.MetricInfo, []string{"cluster", "workload", "job_name"}, append(named, `job_name!=""`)...)
+	if err := rd.Instant(&d.jobNames, names, r.End); err != nil {
+		return err
+	}
+	by := append(slices.Clip(byWorkload), "user", "model", "state")
 	return r.ReadPriced(rd, &d.workloads, metric, by, append(named, allocated)...)
+}
+
+// rank returns those of all workloads that can be in the rows up to the end of the page, by a figure. topk breaks ties
+// arbitrarily. So that pages do not overlap, each page runs the same query, and keeps the ties at its end.
+func (r *Request) rank(rd *tally.Reader, figure, all string) (top tally.Amounts, err error) {
+	read := func(expr string) error {
+		return rd.Instant(&top, fmt.Sprintf("topk(%d, %s)", maxUnranked, expr), r.End)
+	}
+	if err := read(figure); err != nil {
+		return nil, err
+	}
+	end := r.rows.Offset + r.limit
+	if len(top) < end { // The other workloads have no series for the figure.
+		err = read(all)
+		return top, err
+	}
+	slices.SortFunc(top, func(a, b tally.Amount) int { return cmp.Compare(b.Value, a.Value) })
+	least := top[end-1].Value * (1 - 1e-9) // The table adds up in another order, and may round differently.
+	return slices.DeleteFunc(top, func(x tally.Amount) bool { return x.Value < least }), nil
 }
 
 // intervals divides WithHistory at local midnights, and at the range's own ends.

@@ -36,13 +36,17 @@ type record map[string]any
 func (r *Report) records(tableID string) (records []record) {
 	t := r.Tables[slices.IndexFunc(r.Tables, func(t *Table) bool { return t.ID == tableID })]
 	for _, row := range t.Rows {
-		rec := record{}
-		for i, c := range t.Columns {
-			rec[c.ID] = row[i]
-		}
-		records = append(records, rec)
+		records = append(records, t.record(row))
 	}
 	return records
+}
+
+func (t *Table) record(row []any) record {
+	rec := record{}
+	for i, c := range t.Columns {
+		rec[c.ID] = row[i]
+	}
+	return rec
 }
 
 func (rec record) text(id string) string {

@@ -237,7 +237,7 @@ func TestPurchasePlanRefuses(t *testing.T) {
 		t.Run(params, func(t *testing.T) { require.Contains(t, refusal(h, "table=purchase&"+params), want) })
 	}
 	serve(t, h, http.MethodGet, "/?table=purchase&date=2026-06-17")
-	require.Contains(t, refusal(h, "date=2026-06-10"), "apply only to the table purchase")
+	require.Contains(t, refusal(h, "date=2026-06-10"), "date does not apply to a report without a table")
 	require.Contains(t, refusal(h, "table=purchase", labels.MustNewMatcher(labels.MatchEqual, "cluster", "east")),
 		"restricted credential")
 

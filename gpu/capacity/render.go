@@ -67,7 +67,7 @@ func (t *Table) Omission() string {
 	if len(t.Rows) == t.TotalRows {
 		return ""
 	}
-	if t.ID == runsTable {
+	if t.ID == runsTable || t.offset > 0 {
 		return fmt.Sprintf("Showing %d of %d rows, from --offset=%d. For all, use --limit=0.",
 			len(t.Rows), t.TotalRows, t.offset)
 	}

@@ -178,6 +178,9 @@ func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, erro
 
 	if r.Table != "" {
 		t, err := b.only(report.Tables)
+		if err == nil {
+			err = r.arrange(t)
+		}
 		if err != nil {
 			return nil, series.Errorf(series.Invalid, "%w", err)
 		}
@@ -189,8 +192,8 @@ func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, erro
 	for _, t := range report.Tables {
 		t.IsEstimate = r.IsEstimate
 		t.TotalRows = max(t.TotalRows, len(t.Rows))
-		if r.limit > 0 && t.ID != "periods" { // The chart of the periods needs all rows.
-			t.Rows = t.Rows[:min(r.limit, len(t.Rows))]
+		if r.Table != "" || t.ID != "periods" { // The chart of the periods needs all rows.
+			t.Rows, t.offset = tally.Page(t.Rows, r.rows.Offset, r.limit), r.rows.Offset
 		}
 	}
 	return report, nil
@@ -336,11 +339,12 @@ func (b builder) allocation(metric string, by []string, groups map[string]tally.
 // order returns the measure by which teams, users and workloads are sorted.
 func (r *Request) order(d *data, metric string, by []string, groups map[string]tally.Amounts) measure {
 	states := wastedStates
-	if r.byCost {
+	byCost := r.rows.Sort == "cost"
+	if byCost {
 		states = tally.ChargedStates
 	}
 	// The query is empty if there are no prices. The hours then stand in for the cost.
-	if cost := r.cost("", "", metric, by, groups, states...); cost.Query != "" && (r.byCost || d.wasteHasCost()) {
+	if cost := r.cost("", "", metric, by, groups, states...); cost.Query != "" && (byCost || d.wasteHasCost()) {
 		return cost
 	}
 	return r.hours("", "", metric, by, groups, states...)
@@ -447,6 +451,12 @@ func (b builder) workloads() *Table {
 	efficiency := b.efficiency(b.workloadUsage, workloadUsage, byWorkload...)
 	used := allocated(b.data.workloads, byWorkload)
 	t := b.owners("workloads", ledger.WorkloadSeconds, byWorkload, used, used, efficiency...)
+	byJob := []string{"cluster", "workload"}
+	names := b.jobNames.Groups(byJob...)
+	for k, row := range t.Rows {
+		t.Rows[k] = append(row, names[t.keyOf(row, byJob)].List("job_name"), used[t.keyOf(row, byWorkload)].List("user"))
+	}
+	t.Columns = append(t.Columns, Column{ID: "name", Title: "Name"}, Column{ID: "user", Title: "User"})
 	// Only the top workloads may have been read, so their number comes from a separate query.
 	t.TotalRows = int(b.workloadCount.Sum())
 	return t

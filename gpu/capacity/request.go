@@ -50,7 +50,7 @@ type Request struct {
 	params      url.Values // As they were sent.
 	energyPrice float64
 	operator    string
-	byCost      bool // Sort teams, users and workloads by their cost instead of their waste.
+	rows        tally.Listing
 	limit       int  // The most rows in a table, or 0 for all.
 	isBrief     bool // Show only the findings and the main totals.
 	runs        runs.Options
@@ -97,6 +97,9 @@ func ParseRequest(params url.Values, defaults Settings, now time.Time) (r Reques
 		Book: book, Table: params.Get("table"), params: params,
 		energyPrice: defaults.EnergyPrice, operator: defaults.Operator,
 	}
+	if err := r.refuseIgnored(params); err != nil {
+		return r, err
+	}
 	if err := r.parseRange(params); err != nil {
 		return r, err
 	}
@@ -107,8 +110,6 @@ func ParseRequest(params url.Values, defaults Settings, now time.Time) (r Reques
 		if r.purchase, err = purchase.ParseOptions(params, r.AsOf); err != nil {
 			return r, err
 		}
-	} else if purchase.HasOptions(params) {
-		return r, errors.New("a date, a share and a purchase price apply only to the table purchase")
 	}
 
 	r.Period = params.Get("period")
@@ -135,21 +136,49 @@ func ParseRequest(params url.Values, defaults Settings, now time.Time) (r Reques
 	return r, err
 }
 
+// refuseIgnored returns an error for a parameter that would have no effect on the requested table.
+func (r *Request) refuseIgnored(params url.Values) error {
+	isOfBudgets := r.Table == budgetsTable || r.Table == growthTable
+	isList := !isOfBudgets && r.Table != purchaseTable
+	applies := map[string]bool{
+		"range start":                       r.Table != purchaseTable,
+		"period":                            r.Table == "" || r.Table == "periods",
+		"energy_price":                      isList && r.Table != runsTable,
+		"limit sort":                        isList,
+		"order offset search":               isList && r.Table != "",
+		"user state namespace workload run": r.Table == runsTable,
+		"department":                        isOfBudgets,
+		"date share purchase_price":         r.Table == purchaseTable,
+	}
+	subject := "the table " + r.Table
+	if r.Table == "" {
+		subject = "a report without a table"
+	}
+	for names, isApplicable := range applies {
+		for name := range strings.FieldsSeq(names) {
+			isDefault := params.Get(name) == "" || (name == "offset" && params.Get(name) == "0")
+			if !isDefault && !isApplicable {
+				return fmt.Errorf("%s does not apply to %.90s", name, subject)
+			}
+		}
+	}
+	return nil
+}
+
 func (r *Request) parseRows(params url.Values) (err error) {
-	order := params.Get("sort")
+	if r.rows, err = tally.ParseListing(params); err != nil {
+		return err
+	}
+	order := r.rows.Sort
 	format := params.Get("format")
 	if r.Table == runsTable {
-		if r.runs, err = runs.ParseOptions(params); err != nil {
+		if r.runs, err = runs.ParseOptions(params, r.rows); err != nil {
 			return err
 		}
-	} else if !slices.Contains([]string{"", "waste", "cost"}, order) {
-		return fmt.Errorf("sort must be waste or cost, got %q", order)
+	} else if r.Table == "" && !r.hasOwnOrder("workloads") {
+		return fmt.Errorf("without a table, sort must be waste or cost, got %q", order)
 	}
-	r.byCost = order == "cost"
 	r.department = params.Get("department")
-	if r.department != "" && r.Table != budgetsTable && r.Table != growthTable {
-		return errors.New("department applies only to the tables budgets and growth")
-	}
 	all, err := httpapi.BoolParam(params, "all", false)
 	if err != nil {
 		return err
@@ -167,8 +196,8 @@ func (r *Request) parseRows(params url.Values) (err error) {
 	}
 	// FOCUS is the FinOps format for billing data.
 	isExport := r.Table == focusTable || (format == "csv" && r.Table != runsTable)
-	if r.limit > 0 && isExport {
-		return errors.New("an export is always complete, so it cannot have a limit")
+	if isExport && (r.limit > 0 || r.rows.Offset > 0 || len(r.rows.Words) > 0) {
+		return errors.New("an export is always complete, so it cannot have a limit, an offset or a search")
 	}
 	return nil
 }

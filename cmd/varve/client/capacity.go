@@ -30,7 +30,7 @@ type capacityCmd struct {
 
 	Department string `placeholder:"NAME" help:"Limit the tables budgets and growth to one department."`
 
-	Sort string `placeholder:"NAME" help:"Order of teams, users and workloads: waste, which is the default, or cost. Order of runs: start, which is the default, duration, gpus, wait, interruptions, goodput or cost."`
+	Sort string `placeholder:"NAME" help:"Order of teams, users and workloads: waste, which is the default, or cost. With --table, also any of its columns, the largest first. Order of runs: start, which is the default, duration, gpus, wait, interruptions, goodput or cost."`
 
 	Limit       string   `placeholder:"N" help:"Most rows in a table, or 0 for all. Defaults to 20 in text, and otherwise to all."`
 	Price       []string `sep:"none" placeholder:"[MODEL=]PRICE" help:"Price of a GPU-hour, for the models whose name has the words MODEL, or else for all others. Can be repeated. The report is then an estimate that ignores the server's prices and closed months."`
@@ -57,7 +57,7 @@ type runFlags struct {
 	Namespace string `placeholder:"NAME" help:"List the runs of one namespace only."`
 	Workload  string `placeholder:"NAME" help:"List the runs of one workload or Slurm job ID only."`
 	Run       string `placeholder:"ID" help:"List only the runs with this value in the column run."`
-	Search    string `placeholder:"TEXT" help:"List only the runs whose workload or name contains this text, in any case."`
+	Search    string `placeholder:"TEXT" help:"List only the runs that have each of these words in their name, workload, team, user or cluster, in any case."`
 	Order     string `placeholder:"NAME" help:"Direction in which runs are sorted: desc, which is the default, or asc."`
 	Offset    int    `placeholder:"N" help:"Number of runs to skip."`
 }

@@ -1,7 +1,6 @@
 package purchase
 
 import (
-	"cmp"
 	"fmt"
 	"net/url"
 	"strings"
@@ -23,11 +22,6 @@ const (
 	defaultShare = 0.95
 	minShare     = 0.5
 )
-
-// HasOptions reports whether a request has any parameter of ParseOptions.
-func HasOptions(params url.Values) bool {
-	return cmp.Or(params.Get("date"), params.Get("share"), params.Get("purchase_price")) != ""
-}
 
 // ParseOptions reads the parameters date, share and purchase_price of a plan that is made at asOf.
 func ParseOptions(params url.Values, asOf time.Time) (o Options, err error) {

@@ -327,7 +327,7 @@ func (rr *runReader) readRecorded(ctx context.Context, window tally.Span) (tally
 // readPage filters and sorts the runs, and describes those of the requested page.
 func (rr *runReader) readPage(ctx context.Context, runs []*runRecord) (*Page, error) {
 	opts := rr.req.runs
-	if opts.state != "" || opts.search != "" {
+	if opts.state != "" || len(opts.Words) > 0 {
 		if err := rr.read(ctx, runs, factInfo); err != nil {
 			return nil, err
 		}
@@ -342,10 +342,7 @@ func (rr *runReader) readPage(ctx context.Context, runs []*runRecord) (*Page, er
 		return nil, err
 	}
 	opts.sort(runs)
-	shown := runs[min(opts.Offset, len(runs)):]
-	if rr.req.limit > 0 {
-		shown = shown[:min(rr.req.limit, len(shown))]
-	}
+	shown := tally.Page(runs, opts.Offset, rr.req.limit)
 
 	err := rr.read(ctx, shown, factFirstStart, factLastStart, factFirstStep, factEnd,
 		factInfo, factGPUs, factWait, factInterruptions, factPhases, factOpen, factUnsaved, factBilled)

@@ -9,7 +9,6 @@ import (
 	"math"
 	"net/url"
 	"slices"
-	"strconv"
 	"strings"
 	"time"
 
@@ -293,37 +292,28 @@ var runOrders = map[string]runOrder{
 	"cost":          {(*runRecord).cost, []fact{factBilled}},
 }
 
-// Options are the parameters that only a list of runs has.
+// Options are the parameters of a list of runs.
 type Options struct {
-	matchers      []string
-	state, search string // In lower case.
-	order         runOrder
-	isAscending   bool
-	Offset        int
+	tally.Listing
+	matchers []string
+	state    string // In lower case.
+	order    runOrder
 }
 
-// ParseOptions reads the parameters of the HTTP API.
-func ParseOptions(params url.Values) (o Options, err error) {
+// ParseOptions adds the parameters of the HTTP API that only a list of runs has.
+func ParseOptions(params url.Values, rows tally.Listing) (Options, error) {
+	o := Options{Listing: rows}
 	for _, label := range []string{"user", "namespace", "workload", "run"} {
 		if value := params.Get(label); value != "" {
 			o.matchers = append(o.matchers, fmt.Sprintf("%s=%q", label, value))
 		}
 	}
 	o.state = strings.ToLower(params.Get("state"))
-	o.search = strings.ToLower(params.Get("search"))
 
-	o.order = runOrders[cmp.Or(params.Get("sort"), "start")]
+	o.order = runOrders[cmp.Or(o.Sort, "start")]
 	if o.order.figure == nil {
 		names := strings.Join(slices.Sorted(maps.Keys(runOrders)), ", ")
-		return o, fmt.Errorf("sort must be one of %s, got %q", names, params.Get("sort"))
-	}
-	direction := params.Get("order")
-	if !slices.Contains([]string{"", "asc", "desc"}, direction) {
-		return o, fmt.Errorf("order must be asc or desc, got %q", direction)
-	}
-	o.isAscending = direction == "asc"
-	if o.Offset, err = strconv.Atoi(cmp.Or(params.Get("offset"), "0")); err != nil || o.Offset < 0 {
-		return o, fmt.Errorf("offset must be a number of rows, got %q", params.Get("offset"))
+		return o, fmt.Errorf("sort must be one of %s, got %q", names, o.Sort)
 	}
 	return o, nil
 }
@@ -333,8 +323,11 @@ func (o Options) accepts(r *runRecord, now time.Time) bool {
 	if o.state != "" && r.state(now) != o.state && r.condition(now) != o.state {
 		return false
 	}
-	return strings.Contains(strings.ToLower(r.Workload), o.search) ||
-		strings.Contains(strings.ToLower(r.info().Get("job_name")), o.search)
+	info := r.info()
+	return o.Matches(map[string]any{
+		"cluster": r.Cluster, "workload": r.Workload, "name": info.Get("job_name"),
+		"team": cmp.Or(info.Get("team"), "unknown"), "user": cmp.Or(info.Get("user"), "unknown"), // As the UI has them.
+	})
 }
 
 // sort puts unknown figures last in either direction. No two runs are equal, so pages do not overlap.
@@ -347,7 +340,7 @@ func (o Options) sort(runs []*runRecord) {
 	ranking := make([]ranked, len(runs))
 	for i, r := range runs {
 		ranking[i] = ranked{r, o.order.figure(r), r.Workload}
-		if o.isAscending {
+		if o.IsAscending {
 			ranking[i].score *= -1
 		}
 	}

@@ -1,0 +1,54 @@
+package capacity
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// hasOwnOrder reports whether a table is built in the order that the request names; see Request.order.
+func (r *Request) hasOwnOrder(table string) bool {
+	isOfOwners := slices.Contains([]string{"teams", "users", "workloads"}, table)
+	return r.rows.Sort == "" || (isOfOwners && (r.rows.Sort == "waste" || r.rows.Sort == "cost"))
+}
+
+func (t *Table) indexOf(column string) int {
+	return slices.IndexFunc(t.Columns, func(c Column) bool { return c.ID == column })
+}
+
+// arrange searches and sorts the rows of the requested table. Equal rows keep their order, so pages do not overlap.
+func (r *Request) arrange(t *Table) error {
+	t.Rows = slices.DeleteFunc(t.Rows, func(row []any) bool {
+		return len(r.rows.Words) > 0 && !r.rows.Matches(t.record(row))
+	})
+	switch i := t.indexOf(r.rows.Sort); {
+	case r.hasOwnOrder(t.ID) && !r.rows.IsAscending:
+	case i >= 0:
+		slices.SortStableFunc(t.Rows, func(a, b []any) int { return compareCells(a[i], b[i], r.rows.IsAscending) })
+	case r.hasOwnOrder(t.ID):
+		slices.Reverse(t.Rows)
+	default:
+		return series.Errorf(series.Invalid, "sort must be the ID of a column of the table %s, got %q", t.ID, r.rows.Sort)
+	}
+	return nil
+}
+
+// compareCells puts empty cells last in either direction.
+func compareCells(a, b any, isAscending bool) int {
+	switch lacksA, lacksB := a == nil || a == "", b == nil || b == ""; {
+	case lacksA && !lacksB:
+		return 1
+	case lacksB && !lacksA:
+		return -1
+	case !isAscending:
+		a, b = b, a
+	}
+	x, isNumber := a.(float64)
+	if y, ok := b.(float64); ok && isNumber {
+		return cmp.Compare(x, y)
+	}
+	return strings.Compare(strings.ToLower(fmt.Sprint(a)), strings.ToLower(fmt.Sprint(b)))
+}
