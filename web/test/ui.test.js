@@ -931,7 +931,7 @@ uiTest("the history of the fleet", { path: "alerts?tab=history&tenant=jobs" }, a
   await shows(card(page, "Cost of each failure"), /broken.*xid 79/);
   await shows(card(page, "Out of service for an unknown reason"), "cordoned");
   await page.getByRole("searchbox", { name: "Filter" }).fill("turns");
-  await shows(card(page, "Cost of each failure"), "None");
+  await shows(card(page, "Cost of each failure"), /None.*Filter: “turns”/);
   await card(page, "Alert history").getByText("GPULost").waitFor({ state: "detached" });
 });
 

@@ -2,6 +2,7 @@ import type { ComponentProps } from "preact";
 import { useEffect, useRef, useState } from "preact/hooks";
 import { zoneName } from "../lib/format";
 import { modelUUID } from "../lib/model";
+import { type Texts, hasWords, wordsOf } from "../lib/search";
 import { type SetWindow, type Window, clock, formatAge, formatDuration, parseDuration, parseTime } from "../lib/time";
 import { param, setParams } from "../lib/url";
 import { Badge, Icon, Notice } from "./layout";
@@ -118,15 +119,12 @@ export function Search({ label, placeholder }: { label: string; placeholder: str
   );
 }
 
-export const searchWords = () => param("q").toLowerCase().split(/\s+/).filter(Boolean).map(modelUUID);
+export const searchWords = (name = "q") => wordsOf(param(name)).map(modelUUID);
 
-/** Returns a function that reports whether some texts together contain each word of the parameter q. */
-export function searchFilter() {
-  const words = searchWords();
-  return (texts: () => string[]) => {
-    const text = words.length ? texts().join("\n").toLowerCase() : "";
-    return words.every((word) => text.includes(word));
-  };
+/** Returns a function that reports whether some texts together contain each word of a parameter. */
+export function searchFilter(name = "q") {
+  const words = searchWords(name);
+  return (texts: () => Texts) => !words.length || hasWords(words, texts());
 }
 
 interface FieldProps {

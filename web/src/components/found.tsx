@@ -1,12 +1,15 @@
 // Searches a whole time range, and so finds what the heat map, which shows one instant, does not.
 import { useEffect } from "preact/hooks";
 import { type Client, type Labels, containing, matchingWords, useLoad } from "../lib/api";
+import { startOf } from "../lib/failures";
 import { compareText, formatDate } from "../lib/format";
 import { groupBy } from "../lib/math";
 import { SHARE, gpuName, ledger, links, workloadName } from "../lib/model";
 import { RUN_INFO } from "../lib/owners";
-import { type Window, formatDuration } from "../lib/time";
-import { href, navigate, param, setParams } from "../lib/url";
+import { jobName } from "../lib/runs";
+import { hasWords, wholeNumber, wordsOf } from "../lib/search";
+import { DAY, HOUR, type Window, formatDuration } from "../lib/time";
+import { type Params, href, navigate, param, setParams } from "../lib/url";
 import { Card, Facts, Loaded } from "./layout";
 
 /** The most results of each kind. */
@@ -15,56 +18,70 @@ const LIMIT = 12;
 /** A shorter word would be part of many UUIDs and serial numbers by chance. */
 const MIN_ID_LENGTH = 5;
 
-type Result = { name: string; link: string };
+type Result = { name: string; link: string; cluster?: string };
 
 /** Returns the results by the title of their kind. */
 async function find(api: Client, words: string[], { range, end, live }: Window): Promise<Record<string, Result[]>> {
-  /** Returns the holders of the most GPU time that have each word in one of the labels. */
-  const owners = async (metric: string, by: string, names: string[]) => {
-    const all = matchingWords(words, names, "{}", (match) => ledger(metric, match, by, range));
-    const found = await api.query(`topk(${LIMIT + 1}, ${all})`, end);
+  /** Returns the largest series of an expression that have each word in one of the labels. */
+  const largest = async (names: string[], expr: (match: string) => string, match = "{}") => {
+    const found = await api.query(`topk(${LIMIT + 1}, ${matchingWords(words, names, match, expr)})`, end);
     return found.sort((a, b) => b.value - a.value).map((s) => s.labels);
   };
-  // These read only indexes, however many series match.
-  const having = (metric: string, name: string) => {
-    const matchers = words.map((word) => containing(name, word));
-    return { "match[]": `${metric}{${matchers.join(", ")}}`, start: end - range, end, limit: 500 };
+  const byWorkload = "cluster, team, workload";
+  const lastSeen = (match: string) =>
+    `topk by (cluster, workload) (1, max_over_time(${RUN_INFO}${match}[${formatDuration(range)}]))`;
+  // These read only indexes, however many series match. A result's name begins with the value of the label.
+  const having = (metric: string, name: string, matchers = "") => {
+    return { "match[]": `${metric}{${containing(name, words[0])}, ${matchers}}`, start: end - range, end, limit: 500 };
   };
-  const series = async (metric: string, name: string, identity = name) => {
-    const all = await api.post<Labels[]>("series", having(metric, name));
-    const groups = groupBy(all, (l) => [l.cluster, l.namespace, l[identity]].join("\n"));
+  const series = async (metric: string, name: string, identity = name, matchers = "") => {
+    const all = await api.post<Labels[]>("series", having(metric, name, matchers));
+    const matching = all.filter(({ __name__: _, ...labels }) => hasWords(words, [labels]));
+    const groups = groupBy(matching, (l) => [l.cluster, l.namespace, l[identity]].join("\n"));
     return [...groups.values()].map(([labels]) => labels).sort((a, b) => compareText(a[name], b[name]));
   };
-  const mayBeID = words.every((word) => word.length >= MIN_ID_LENGTH);
-  const [teams, workloads, pods, nodes, uuids, serials, drivers, jobs] = await Promise.all([
-    owners("team_seconds", "team", ["team"]),
-    owners("workload_seconds", "cluster, team, workload", ["workload", "team", "user"]),
+  const values = async (name: string, params: Params) =>
+    (await api.get<string[]>(`label/${name}/values`, params)).filter((value) => hasWords(words, [value]));
+  const mayBeID = words[0].length >= MIN_ID_LENGTH;
+  const index = words.find(wholeNumber);
+  // An ID says when its failure began, which can be before the time range.
+  const failedAt = startOf(words[0]);
+  const ofFailure = Number.isNaN(failedAt) ? {} : { start: failedAt - HOUR, end: failedAt + DAY };
+  const [teams, workloads, jobs, pods, nodes, slots, uuids, serials, drivers, failures] = await Promise.all([
+    largest(["team"], (match) => ledger("team_seconds", match, "team", range)),
+    largest(["workload", "team", "user", "cluster"], (match) => ledger("workload_seconds", match, byWorkload, range)),
+    largest(["job_name", "workload", "cluster"], lastSeen, '{job_name!=""}'),
     series(SHARE, "pod", "workload"),
     series("varve:gpu_info", "node"),
+    index ? series("varve:gpu_info", "node", "uuid", containing("gpu", index)) : [],
     mayBeID ? series("varve:gpu_info", "uuid") : [],
     mayBeID ? series("varve:gpu_info", "serial", "uuid") : [],
-    api.get<string[]>("label/driver/values", having("varve:gpu_info", "driver")),
-    series(RUN_INFO, "job_name", "workload"),
+    values("driver", having("varve:gpu_info", "driver")),
+    mayBeID ? values("failure", { ...having("", "failure", '__name__=~"varve:ledger_failure_.+"'), ...ofFailure }) : [],
   ]);
   api.warnings.delete("results truncated due to limit"); // The lists say so.
 
   const time = { range: formatDuration(range), end: live ? undefined : end };
-  const toRun = (labels: Labels) => links.workload(labels, { ...time, zoom: "run" });
-  const matchesWorkload = (pod: Labels) => words.every((word) => pod.workload?.toLowerCase().includes(word));
-  const hasNamesake = (node: Labels) => nodes.some((other) => other !== node && other.node === node.node);
-  return {
+  const toRun = (l: Labels) => ({ link: links.workload(l, { ...time, zoom: "run" }), cluster: l.cluster });
+  const toGPU = (l: Labels) => ({ link: links.gpu(l), cluster: l.cluster });
+  const kinds: Record<string, Result[]> = {
+    Failures: failures.map((id) => ({ name: id, link: links.failure(id) })),
     Teams: teams.map((l) => ({ name: l.team, link: links.team(l) })),
-    Workloads: workloads.map((l) => ({ name: workloadName(l), link: toRun(l) })),
-    "Slurm jobs": jobs.map((l) => ({ name: `${l.job_name} (${l.workload})`, link: toRun(l) })),
-    Pods: pods.filter((l) => !matchesWorkload(l)).map((l) => ({ name: l.pod, link: toRun(l) })),
-    Nodes: nodes.map((l) => ({
-      name: hasNamesake(l) ? `${l.node} (${l.cluster ?? "no cluster"})` : l.node,
-      link: links.node(l),
-    })),
-    GPUs: uuids.map((l) => ({ name: gpuName(l), link: links.gpu(l) })),
-    "Serial numbers": serials.map((l) => ({ name: `${l.serial} (${gpuName(l)})`, link: links.gpu(l) })),
+    Workloads: workloads.map((l) => ({ name: workloadName(l), ...toRun(l) })),
+    "Slurm jobs": jobs.map((l) => ({ name: jobName({ name: l.job_name, workload: l.workload })!, ...toRun(l) })),
+    Pods: pods.filter((l) => !hasWords(words, [l.workload, l.team])).map((l) => ({ name: l.pod, ...toRun(l) })),
+    Nodes: nodes.map((l) => ({ name: l.node, link: links.node(l), cluster: l.cluster })),
+    GPUs: [...slots, ...uuids].map((l) => ({ name: gpuName(l), ...toGPU(l) })),
+    "Serial numbers": serials.map((l) => ({ name: `${l.serial} (${gpuName(l)})`, ...toGPU(l) })),
     Drivers: drivers.map((driver) => ({ name: driver, link: href("inventory", { driver, end: time.end }) })),
   };
+  return Object.fromEntries(Object.entries(kinds).map(([kind, results]) => [kind, results.map(withCluster)]));
+}
+
+/** Tells a result from its namesakes in other clusters. */
+function withCluster(result: Result, _: number, all: Result[]) {
+  const hasNamesake = all.some(({ name, cluster }) => name === result.name && cluster !== result.cluster);
+  return hasNamesake ? { ...result, name: `${result.name} (${result.cluster ?? "no cluster"})` } : result;
 }
 
 /** Returns the search box, followed by the results. */
@@ -89,7 +106,9 @@ export function Found({ words, window }: { words: string[]; window: Window }) {
     if (!wantsResult) return;
     setParams({ go: undefined }, "replaceState");
     const [box, first] = stops();
-    if (results.length === 1) navigate(results[0].link);
+    const exact = results.filter(({ name }) => wordsOf(name).join() === words.join());
+    const [target, ...others] = new Set((exact.length ? exact : results).map(({ link }) => link));
+    if (target && !others.length) navigate(target);
     else (first ?? box).focus();
   }, [wantsResult]);
   if (!load.error && !results.length) return null;

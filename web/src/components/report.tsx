@@ -1,15 +1,19 @@
 // The parts of pages that show a report of /api/v1/capacity; see gpu/capacity/report.go.
+import type { ComponentChildren } from "preact";
 import { useMemo } from "preact/hooks";
 import { Client, type Labels, type Load, useLoad, useSession } from "../lib/api";
 import { type Unit, format, formatDate, formatTimeWithoutZone } from "../lib/format";
 import { tableLink } from "../lib/links";
+import { trueLast } from "../lib/math";
 import { around, during, links, states } from "../lib/model";
+import { jobName } from "../lib/runs";
 import { DAY, addDays, clock, parseTime, timeParam } from "../lib/time";
 import { type Params, appendPrices, href, param, search, setParams } from "../lib/url";
 import { Chart, type Line } from "./chart";
-import { DownloadButton, Field, Select } from "./controls";
-import { Badge, Card, Icon, Notice, Tile } from "./layout";
-import { type Column, Table } from "./table";
+import { DownloadButton, Field, Select, searchFilter } from "./controls";
+import { Badge, Card, Icon, Loaded, Notice, Tile } from "./layout";
+import { NoRows, PAST_THE_END, Pager } from "./lists";
+import { type Column, Table, orderOf, setOrder } from "./table";
 
 interface Measure {
   id: string;
@@ -85,9 +89,15 @@ const settings = ["range", "start", "end", "timezone", "period", "cluster", "pri
 export const sameReport = () => Object.fromEntries(settings.map((name) => [name, param(name)]));
 
 export function reportPath({ purchase_price = "", ...more }: Params) {
-  const { price, ...others } = sameReport();
-  const ofTeam = param("team") && { team: param("team"), sort: "cost" };
-  const params = new URLSearchParams(search({ ...others, ...ofTeam, ...more }));
+  const { price, period, energy_price, ...others } = sameReport();
+  // The API refuses a parameter that does not apply to the table.
+  const isOneOf = (...tables: string[]) => tables.includes(String(more.table ?? ""));
+  const applicable = {
+    period: isOneOf("", "periods") ? period : "",
+    energy_price: isOneOf("budgets", "growth", "purchase") ? "" : energy_price,
+    sort: param("team") && isOneOf("", "teams", "users", "workloads") ? "cost" : "",
+  };
+  const params = new URLSearchParams(search({ ...others, ...applicable, team: param("team"), ...more }));
   appendPrices(params, price);
   appendPrices(params, String(purchase_price), "purchase_price");
   return `capacity?${params}`;
@@ -361,12 +371,14 @@ interface TableCardProps {
   /** The parameters of the report, if they are not those of the page. */
   period?: Params;
   only?(row: Row): boolean;
+  /** The parameter of the page's own filter field, if it has one. */
+  filter?: string;
   /** Changes columns, by their IDs. */
   overrides?: Record<string, Partial<Column<Row>>>;
 }
 
 /** Shows a table. The table of users is left out if no exporter names any, as are some that are usually empty. */
-export function TableCard({ id, report, period, only = () => true, overrides }: TableCardProps) {
+export function TableCard({ id, report, period, only, filter, overrides }: TableCardProps) {
   const restricted = useSession().matchers.length > 0;
   const table = tableOf(report, id);
   if (!table) return null;
@@ -375,11 +387,11 @@ export function TableCard({ id, report, period, only = () => true, overrides }: 
   const labelsOf = (row: Row) => recordsOf<Labels>({ ...table, rows: [row] })[0];
   const targets = targetsOf(report);
   const oneCluster = id !== "clusters" && tableOf(report, "clusters")?.rows.length === 1;
-  const hidden = ["to", "id", "incident", oneCluster && "cluster", report.team && "team"];
+  const hidden = ["to", "id", "incident", oneCluster && "cluster", report.team && "team", id === "workloads" && "name"];
   // These tables are wide enough, and the table chargeback has the same labels.
   if (["teams", "users", "workloads"].includes(id)) hidden.push("department", "cost_center");
   const columns = table.columns.map((c, i): Column<Row> => {
-    const column = { title: c.title, value: (row: Row) => row[i] };
+    const column = { title: c.title, sortKey: c.id, value: (row: Row) => row[i] };
     if (c.id === "status") {
       const isBad = (row: Row) => /^(down|ongoing|differs)/.test(String(row[i]));
       return { ...column, render: (row) => <Badge tone={isBad(row) ? "bad" : undefined}>{row[i]}</Badge> };
@@ -395,33 +407,86 @@ export function TableCard({ id, report, period, only = () => true, overrides }: 
       return { ...column, caption: report.timezone, render, link };
     }
     if (id === "corrections" && c.id === "cause") return { ...column, wrap: true };
-    if (!c.unit) return { ...column, link: (row) => targets[c.id]?.(labelsOf(row)) };
+    const link = (row: Row) => targets[c.id]?.(labelsOf(row));
+    if (c.id === "workload") return { ...column, link, render: (row) => jobName(labelsOf(row)) };
+    if (!c.unit) return { ...column, link };
     const bar = ["teams", "users", "workloads"].includes(id) && ["busy", "idle"].includes(c.id) ? c.id : undefined;
     return { ...column, unit: unitOf(c), caption: unitText(c, report), bar };
   });
+  const shown = table.columns.flatMap((c, i) => (hidden.includes(c.id) ? [] : { ...columns[i], ...overrides?.[c.id] }));
+  if (id === "workloads") shown.sort((a, b) => trueLast(!!a.unit, !!b.unit)); // The user goes before the figures.
+
+  const searchParam = filter ?? `search.${id}`;
+  const matches = searchFilter(searchParam);
+  const rows = table.rows.filter((row) => (only?.(row) ?? true) && matches(() => [labelsOf(row)]));
+  const isShortened = table.rows.length < table.totalRows;
+  // The browser would order workloads of equal cost differently than varve capacity does.
+  const isPaged = !only && (isShortened || id === "workloads");
+  const setSearch = (text: string) => setParams({ [searchParam]: text, [`offset.${id}`]: undefined });
+  const hasField = !filter && (table.totalRows > 10 || id === "workloads" || param(searchParam));
+  const none = restricted ? "None that this credential may see." : "None in this time range.";
+  const empty = <NoRows text={none} filters={[searchParam, "cluster", "team", "department"]} />;
   return (
     <Card
       title={table.title}
       note={id === "periods" && !param("promql") ? undefined : table.note} // That note is about the queries.
-      actions={<Download file={`${id}.csv`} params={{ ...period, format: "csv", table: id }} text="CSV" quiet />}
+      actions={
+        <>
+          {hasField && (
+            <Field label="Filter rows" placeholder="Filter" value={param(searchParam)} onChange={setSearch} />
+          )}
+          <Download file={`${id}.csv`} params={{ ...period, format: "csv", table: id }} text="CSV" quiet />
+        </>
+      }
     >
       {table.warnings?.map((warning) => (
         <Notice tone="warning">{warning}</Notice>
       ))}
-      {table.rows.length < table.totalRows && (
+      {isShortened && !isPaged && (
         <Notice>
           These are the first {format(table.rows.length)} of {format(table.totalRows)} rows. The CSV has all of them.
         </Notice>
       )}
-      <Table
-        id={id}
-        columns={table.columns.flatMap((c, i) =>
-          hidden.includes(c.id) ? [] : { ...columns[i], ...overrides?.[c.id] },
-        )}
-        rows={id === "periods" ? table.rows.toReversed() : table.rows.filter(only)}
-        empty={restricted ? "None that this credential may see." : "None in this time range."}
-      />
+      {isPaged ? (
+        <PagedTable {...{ id, report, period, empty }} columns={shown} search={param(searchParam)} />
+      ) : (
+        <Table id={id} columns={shown} rows={id === "periods" ? rows.toReversed() : rows} empty={empty} />
+      )}
       <Queries measures={table.columns} at={id === "periods" ? midnight(report.end) : report.end} />
     </Card>
+  );
+}
+
+const PAGE_SIZE = 20;
+
+type PagedProps = TableCardProps & { columns: Column<Row>[]; search: string; empty: ComponentChildren };
+
+/** Shows a table that the server searches, sorts and pages. The report already has its first page. */
+function PagedTable({ id, report, period, columns, search, empty }: PagedProps) {
+  const { title, descending } = orderOf(id);
+  const sort = columns.find((c) => c.title === title)?.sortKey;
+  const order = sort ? { sort, order: descending ? "desc" : "asc" } : {};
+  const offset = param(`offset.${id}`);
+  const isAsked = Boolean(sort || offset || search);
+  const page = useReport({ ...period, table: id, ...order, offset, search, limit: PAGE_SIZE }, isAsked);
+  const load = { ...page, data: (isAsked && page.data) || report, outdated: isAsked && page.loading };
+  const onChange = (key: string, descend: boolean) =>
+    setOrder(id, columns.find((c) => c.sortKey === key)!.title, descend);
+  const { rows, totalRows } = tableOf(load.data, id);
+  return (
+    <Loaded load={load} what="the rows">
+      {() => (
+        <>
+          <Table
+            {...{ id, columns }}
+            rows={rows.slice(0, PAGE_SIZE)}
+            limit={PAGE_SIZE}
+            serverOrder={{ key: sort ?? "", descending, onChange }}
+            empty={totalRows ? PAST_THE_END : empty}
+          />
+          <Pager name={`offset.${id}`} size={PAGE_SIZE} total={totalRows} noun="row" />
+        </>
+      )}
+    </Loaded>
   );
 }

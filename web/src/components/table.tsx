@@ -37,17 +37,24 @@ interface Props<Row> {
   serverOrder?: { key: string; descending: boolean; onChange(key: string, descending: boolean): void };
 }
 
+/** Returns the order in the URL: the title of a column, or "" for the order of the rows. */
+export function orderOf(id: string) {
+  const order = param(`sort.${id}`);
+  return { title: order.replace(/^-/, ""), descending: order.startsWith("-") };
+}
+
+export const setOrder = (id: string, title: string, descending: boolean) =>
+  setParams({ [`sort.${id}`]: descending ? `-${title}` : title, [`offset.${id}`]: undefined }, "replaceState");
+
 const missing = (v: unknown) => v == null || v === "" || Number.isNaN(v);
 
 export function Table<Row>({ id, rows, empty = "Nothing to show.", limit = 10, serverOrder, ...props }: Props<Row>) {
   const [shown, setShown] = useState(limit);
   if (!rows.length) return <Empty>{empty}</Empty>;
   const columns = props.columns.filter((c) => rows.some((row) => !missing(c.value(row))));
-  const order = param(`sort.${id}`);
-  const descending = serverOrder?.descending ?? order.startsWith("-");
-  const sortBy = columns.find((c) =>
-    serverOrder ? c.sortKey === serverOrder.key : c.title === order.replace(/^-/, ""),
-  );
+  const order = orderOf(id);
+  const { descending } = serverOrder ?? order;
+  const sortBy = columns.find((c) => (serverOrder ? c.sortKey === serverOrder.key : c.title === order.title));
   if (sortBy && !serverOrder) {
     rows = rows.toSorted((x, y) => {
       const a = sortBy.value(x);
@@ -61,7 +68,7 @@ export function Table<Row>({ id, rows, empty = "Nothing to show.", limit = 10, s
     // The first click sorts numbers in descending order and text in ascending order. The next reverses that.
     const descend = c === sortBy ? !descending : Boolean(c.unit);
     if (serverOrder) serverOrder.onChange(c.sortKey!, descend);
-    else setParams({ [`sort.${id}`]: descend ? `-${c.title}` : c.title }, "replaceState");
+    else setOrder(id, c.title, descend);
   };
   const direction = descending ? "descending" : "ascending";
   const largest = max(columns.flatMap((c) => (c.bar && c.unit !== "ratio" ? (rows.map(c.value) as number[]) : [])));

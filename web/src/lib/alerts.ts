@@ -26,7 +26,7 @@ import {
   loadSpans,
   overHours,
 } from "./spans";
-import { MINUTE, type Window, clock, formatAge } from "./time";
+import { HOUR, MINUTE, type Window, clock, formatAge } from "./time";
 
 /** When something was, as far as that is known. */
 export interface Times {
@@ -79,8 +79,16 @@ const MAX_HOURS = 750;
 const MAX_FLEET_ALERTS = 300;
 
 /** Returns the episodes of all alerts that have some words in their labels, the latest first. */
-export async function loadFleetEpisodes(api: Client, words: string[], window: Window) {
-  const names = ["alertname", "severity", "cluster", "rack", "node", "uuid", "team", "department", "workload"];
+export async function loadFleetEpisodes(api: Client, typed: string[], window: Window) {
+  const ofAlerts = {
+    "match[]": '{__name__=~"ALERTS|ALERTS_FOR_WORKLOAD"}',
+    start: window.end - window.range - HOUR,
+    end: window.end,
+  };
+  const labels = typed.length ? await api.get<string[]>("labels", ofAlerts) : [];
+  const names = ["alertname", ...labels.filter((name) => !["__name__", "alertname", "alertstate"].includes(name))];
+  // Pages print the name of a label before some values, as in "Team robotics" and "XID 79".
+  const words = typed.filter((word, i) => i === typed.length - 1 || !names.includes(word));
   const read = async (severity: string) => {
     const firing = (over: Over) => matchingWords(words, names, severity, (match) => firingAlerts(match, over));
     const all = alertRecords(severity, firing);

@@ -1,6 +1,7 @@
 // The client of Varve's HTTP API.
 import { createContext } from "preact";
 import { useContext, useEffect, useState } from "preact/hooks";
+import { partIn, wholeNumber } from "./search";
 import { DAY, HOUR, type Window, steps } from "./time";
 import { type Params, baseURL, param, search } from "./url";
 
@@ -240,8 +241,11 @@ export function useLoad<T>(load: (api: Client, preview: (data: T) => void) => Pr
 
 export const escapeRegex = (text: string) => text.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&");
 
-/** Returns the matcher of the values that contain a word, in any case. */
-export const containing = (name: string, word: string) => `${name}=~${JSON.stringify(`(?i).*${escapeRegex(word)}.*`)}`;
+const quoted = (name: string) => (/^[a-zA-Z_]\w*$/.test(name) ? name : JSON.stringify(name));
+
+/** Returns the matcher of the values that have a word of a search, in any case. */
+export const containing = (name: string, word: string) =>
+  `${quoted(name)}=~${JSON.stringify(wholeNumber(word) ?? `(?i).*${escapeRegex(partIn(name, word)) || "."}.*`)}`;
 
 /** Adds matchers to a selector's braces: also('{a="1"}', 'b="2"') is {b="2", a="1"}. */
 export const also = (match: string, matchers: string) => match.replace("{", () => `{${matchers}, `);
@@ -263,7 +267,6 @@ export type Matchers = Record<string, string | string[] | undefined>;
 
 /** Returns a PromQL selector's braces, such as {cluster="a", node=~"n1|n2"}. The UI calls such a string a match. */
 export function selector(labels: Matchers) {
-  const quoted = (name: string) => (/^[a-zA-Z_]\w*$/.test(name) ? name : JSON.stringify(name));
   const test = (value: Matchers[string]) =>
     Array.isArray(value) ? `=~${JSON.stringify(value.map(escapeRegex).join("|"))}` : `=${JSON.stringify(value)}`;
   const pairs = Object.entries(labels).filter(([, value]) => value !== undefined);

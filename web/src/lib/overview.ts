@@ -33,9 +33,11 @@ import {
   reading,
   reasons,
   severityOf,
+  states as stateNames,
   withStart,
 } from "./model";
 import { RUN_INFO } from "./owners";
+import { hasWords } from "./search";
 
 export interface Filter {
   cluster?: string;
@@ -148,6 +150,7 @@ export class Overview {
     const { match } = this;
     const having = (name: string) => also(match, containing(name, word));
     const named = Object.entries({ ...reasons, xid: "XID" }).filter(([, name]) => name.toLowerCase().includes(word));
+    const isNamed = (state: State) => hasWords([word], [stateNames[state]]);
     const heldByJobs = SHARE + also(match, 'workload=~"[0-9].*"');
     const sets = [
       // The workload of a Slurm job is its number, so a search for its name goes through RUN_INFO.
@@ -156,7 +159,7 @@ export class Overview {
       ...["team", "workload", "user", "pod"].map((name) => SHARE + having(name)),
       FAULT + having("xid"),
       ...named.map(([reason]) => FAULT + selector({ ...this.labels, reason })),
-      ...Object.entries(this.states).flatMap(([state, expr]) => (state.includes(word) ? expr(match) : [])),
+      ...Object.entries(this.states).flatMap(([state, expr]) => (isNamed(state as State) ? expr(match) : [])),
     ];
     return sets.map((set) => `(${set})`).join(" or on (uuid) ");
   }
@@ -352,12 +355,13 @@ export class Overview {
     };
   }
 
-  /** Returns the number of idle GPUs of the workloads that have the most. */
-  async idleWorkloads() {
+  /** Returns the number of idle GPUs of the workloads that have the most, or of all that have any. */
+  async idleWorkloads(wantsAll: boolean) {
     const { match } = this;
     const by = "cluster, team, workload";
     const idle = this.narrow(`${SHARE}${match} and on (uuid) (${this.running(match, `< ${BUSY_RATIO}`)})`);
-    const rows = await this.query(`topk(${MAX_ROWS}, count by (${by}) (group by (${by}, uuid) (${idle})))`);
+    const counts = `count by (${by}) (group by (${by}, uuid) (${idle}))`;
+    const rows = await this.query(wantsAll ? counts : `topk(${MAX_ROWS}, ${counts})`);
     return rows.sort((a, b) => b.value - a.value);
   }
 }

@@ -105,7 +105,8 @@ export function stateName(run: Run) {
   if (run.service && run.state === "unknown") return "Ended"; // A service has no work to complete.
   return runStates[run.condition ?? run.state] ?? run.state;
 }
-export const runName = (run: Run) => (run.name ? `${run.name} (${run.workload})` : run.workload || "Unnamed workload");
+export const jobName = ({ name, workload }: Partial<Labels>) => (name ? `${name} (${workload})` : workload);
+export const runName = ({ name, workload }: Run) => jobName({ name, workload }) || "Unnamed workload";
 export function formatWait(run: Run) {
   if (run.waitSeconds === null) return "unknown";
   return (run.waitIsLowerBound ? "≥ " : "") + formatAge(run.waitSeconds);

@@ -2,13 +2,14 @@ import { createContext } from "preact";
 import { useContext } from "preact/hooks";
 import { Search, Segmented, searchFilter } from "../components/controls";
 import { Badge, Card, Empty, Facts, LabelList, Loaded, Notice, PageHeader, Tile } from "../components/layout";
+import { NoRows } from "../components/lists";
 import { ExternalNote, SilenceNote, SilenceOf, targetName } from "../components/silences";
 import { Table } from "../components/table";
 import { type Labels, useLoad, useSession } from "../lib/api";
 import { compareText, format, formatSpan, plural } from "../lib/format";
 import { graphLink } from "../lib/links";
 import { min } from "../lib/math";
-import { bySeverity, firingAlerts, severities, severityOf, subjectOf } from "../lib/model";
+import { bySeverity, faultName, firingAlerts, severities, severityOf, subjectOf } from "../lib/model";
 import { type Runbook, runbookLink, useRunbook } from "../lib/runbook";
 import { useSilences } from "../lib/silences";
 import { formatDuration, parseTime, useNow } from "../lib/time";
@@ -68,6 +69,9 @@ export function AlertsPage() {
   );
 }
 
+/** Returns what the lists print of an alert's labels. */
+const textsOf = (labels: Labels) => [labels, subjectOf(labels)?.name, labels.xid && faultName(labels)];
+
 function Silences({ restricted }: { restricted: boolean }) {
   const { enabled, load } = useSilences();
   const matches = searchFilter();
@@ -79,9 +83,11 @@ function Silences({ restricted }: { restricted: boolean }) {
         {({ silences, muted }) => (
           <Table
             id="silences"
-            rows={silences.filter((s) => matches(() => [...s.matchers, s.createdBy, s.comment]))}
+            rows={silences.filter((s) =>
+              matches(() => [...s.matchers, s.createdBy, s.comment, ...textsOf(s.target ?? {})]),
+            )}
             limit={25}
-            empty={silences.length ? "No silence matches." : "Nothing is silenced."}
+            empty={<NoRows text={silences.length ? "No silence matches." : "Nothing is silenced."} />}
             columns={[
               { title: "Alert", value: (s) => s.target && targetName(s.target) },
               {
@@ -115,9 +121,9 @@ function TeamAlerts() {
         {(alerts) => (
           <Table
             id="alerts"
-            rows={alerts.filter((l) => matches(() => Object.values(l))).sort(bySeverity)}
+            rows={alerts.filter((l) => matches(() => textsOf(l))).sort(bySeverity)}
             limit={25}
-            empty={alerts.length ? "No alert matches." : "No alerts are firing."}
+            empty={<NoRows text={alerts.length ? "No alert matches." : "No alerts are firing."} />}
             columns={[
               {
                 title: "Severity",
@@ -209,8 +215,7 @@ function Active({ groups, now }: { groups: Group[]; now: number }) {
   const alerts = rules.flatMap((r) => r.alerts ?? []);
   const audible = alerts.filter((alert) => !muted(alert.labels));
   const matches = searchFilter();
-  const shown = (alert: Alert) =>
-    matches(() => [alert.state, ...[alert.labels, alert.annotations].flatMap(Object.values)]);
+  const shown = (alert: Alert) => matches(() => [alert.state, alert.annotations, ...textsOf(alert.labels)]);
   const active = audible.filter(shown);
   const silenced = alerts.filter((alert) => muted(alert.labels) && shown(alert));
   const firing = audible.filter(isFiring).length;
@@ -246,7 +251,9 @@ function Active({ groups, now }: { groups: Group[]; now: number }) {
       )}
       {!active.length && !silenced.length && (
         <Card title="Active alerts" note="Of Varve's rules, without those that Prometheus evaluates">
-          <Empty>{alerts.length ? "No alert matches." : "No alerts are firing or pending."}</Empty>
+          <Empty>
+            <NoRows text={alerts.length ? "No alert matches." : "No alerts are firing or pending."} />
+          </Empty>
         </Card>
       )}
     </>
@@ -310,13 +317,18 @@ function ruleFile({ name, query, duration, keepFiringFor }: Rule) {
 function Rules({ groups }: { groups: Group[] }) {
   const matches = searchFilter();
   const found = groups
-    .map((g) => ({ ...g, rules: g.rules.filter((r) => matches(() => [g.name, r.name, r.query, r.state ?? ""])) }))
+    .map((g) => ({
+      ...g,
+      rules: g.rules.filter((r) => matches(() => [g.name, g.file, r.name, r.query, r.state, r.lastError, r.labels])),
+    }))
     .filter((g) => g.rules.length);
   if (!found.length) {
     return (
       <Card title="Rules">
         <Empty>
-          {groups.length ? "No rule matches." : "There are no rules. Add some with --rules.dir or mimirtool."}
+          <NoRows
+            text={groups.length ? "No rule matches." : "There are no rules. Add some with --rules.dir or mimirtool."}
+          />
         </Empty>
       </Card>
     );

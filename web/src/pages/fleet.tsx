@@ -10,9 +10,10 @@ import { Found } from "../components/found";
 import { GroupMap, looksOf } from "../components/groupmap";
 import { HeatMap } from "../components/heatmap";
 import { Card, Empty, Loaded, PageHeader, Swatch } from "../components/layout";
+import { NoRows } from "../components/lists";
 import { GPUTiles, RackPanels, StatesPanel, columns } from "../components/panels";
 import { IdleSilences, SilenceWholeButton } from "../components/silences";
-import { Table } from "../components/table";
+import { Table, orderOf } from "../components/table";
 import { type Client, type Sample, selector, useLoad, useSession } from "../lib/api";
 import { type Coloring, colorings } from "../lib/coloring";
 import { format, formatTime } from "../lib/format";
@@ -158,7 +159,8 @@ function Groups({ summary: { groups, totals }, filter, time, window }: Moment & 
   const coloring = useMemo(() => colorings[mode](groups.flatMap((g) => looksOf(g, mode))), [groups, mode, useTheme()]);
   const overview = (api: Client) => new Overview(api, filter, time, restricted);
   const troubled = useLoad((api) => overview(api).troubled(), [filter, time]);
-  const idle = useLoad((api) => overview(api).idleWorkloads(), [filter, time]);
+  const isSorted = Boolean(orderOf("workloads").title); // Another order needs all rows.
+  const idle = useLoad((api) => overview(api).idleWorkloads(isSorted), [filter, time, isSorted]);
   const kinds = new Set(groups.map(levelOf));
   const note = `Each cell is a ${[...kinds].sort().reverse().join(" or ")}. Click one, or search, to see single GPUs.`;
   const map = (
@@ -167,7 +169,10 @@ function Groups({ summary: { groups, totals }, filter, time, window }: Moment & 
     </MapCard>
   );
   const workloads = (
-    <Card title="Workloads" note={`Up to ${MAX_ROWS} of those with the most idle GPUs`}>
+    <Card
+      title="Workloads"
+      note={isSorted ? "Those with idle GPUs" : `Up to ${MAX_ROWS} of those with the most idle GPUs`}
+    >
       <Loaded load={idle} what="the workloads">
         {(rows) => (
           <Table
@@ -196,11 +201,7 @@ function GPUs({ gpus: all, empty, time, window }: Moment & { gpus: GPU[]; empty:
         (!rack || labels.rack === rack) &&
         (!team || owners.some((owner) => owner.team === team)) &&
         (!filter.state || state === filter.state) &&
-        matches(() => [
-          state,
-          ...[labels, ...owners].flatMap(Object.values),
-          ...faults.map((f) => faultName(f.labels)),
-        ]),
+        matches(() => [states[state], labels, ...owners, ...faults.map((f) => faultName(f.labels))]),
     );
   }, [all, cluster, rack, team, filter.state, param("q")]);
   // Loading the pod, job name, serial number and driver of every GPU would slow down the page, so a query finds those.
@@ -230,7 +231,11 @@ function GPUs({ gpus: all, empty, time, window }: Moment & { gpus: GPU[]; empty:
         <Loaded load={further} what="the results of the search">
           {() => (
             <Empty>
-              {empty ? "No GPUs were reporting at this time." : "No GPU matches at this time."}
+              <NoRows
+                text={empty ? "No GPUs were reporting at this time." : "No GPU matches at this time."}
+                filters={["q", ...filterNames, "state"]}
+                window={filter.words!.length ? window : undefined}
+              />
               <SearchFurther window={window} />
             </Empty>
           )}

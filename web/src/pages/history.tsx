@@ -1,6 +1,7 @@
 // The alerts and failures of the whole fleet over time.
-import { TimePicker, searchFilter, searchWords } from "../components/controls";
+import { TimePicker, searchWords } from "../components/controls";
 import { Badge, Card, LabelList, Loaded } from "../components/layout";
+import { NoRows } from "../components/lists";
 import { clusterColumn } from "../components/panels";
 import { type Report, TableCard } from "../components/report";
 import { SilenceOf } from "../components/silences";
@@ -37,7 +38,7 @@ function PastAlerts({ window }: { window: Window }) {
             id="episodes"
             rows={episodes}
             limit={15}
-            empty="None in this time range."
+            empty={<NoRows text="None in this time range." window={window} />}
             columns={[
               {
                 title: "From",
@@ -85,13 +86,10 @@ function PastFailures({ window }: { window: Window }) {
     timezone: Intl.DateTimeFormat().resolvedOptions().timeZone,
   };
   const load = useLoad((api) => api.get<Report>("capacity", { ...period, limit: 1000 }), [window]);
-  const matches = searchFilter();
   return (
     <Loaded load={load} what="the failures">
       {(report) =>
-        ["failures", "unexplained", "maintenance"].map((id) => (
-          <TableCard {...{ id, report, period }} only={(row) => matches(() => row.map(String))} />
-        ))
+        ["failures", "unexplained", "maintenance"].map((id) => <TableCard {...{ id, report, period }} filter="q" />)
       }
     </Loaded>
   );

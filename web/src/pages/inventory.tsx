@@ -1,7 +1,8 @@
 import { DownloadButton, FilterChips, Search, TimePicker, searchWords } from "../components/controls";
 import { Badge, Card, Loaded, PageHeader } from "../components/layout";
+import { NoRows } from "../components/lists";
 import { columns } from "../components/panels";
-import { Table } from "../components/table";
+import { Table, orderOf } from "../components/table";
 import { Client, type Labels, type Sample, matchingWords, selector, useLoad, useSession } from "../lib/api";
 import { csvCell } from "../lib/csv";
 import { compareText, format, plural } from "../lib/format";
@@ -21,7 +22,15 @@ const UNKNOWN = "Not exported";
 function selectedGPUs() {
   const filters = FILTERS.filter((name) => param(name));
   const labels = Object.fromEntries(filters.map((name) => [name, param(name) === UNKNOWN ? "" : param(name)]));
-  return matchingWords(searchWords(), FIELDS, selector(labels), (match) => `varve:gpu_info${match}`);
+  const match = selector(labels);
+  const info = (match: string) => `varve:gpu_info${match}`;
+  // A word finds a health only by its beginning, because "unhealthy" contains "healthy".
+  const byHealth = (word: string) => {
+    if ("healthy".startsWith(word)) return ` or (${info(match)} unless on (uuid) ${FAULT})`;
+    return " unhealthy or missing".includes(` ${word}`) ? ` or ${faulty(info(match))}` : "";
+  };
+  const sets = searchWords().map((word) => `(${matchingWords([word], FIELDS, match, info)}${byHealth(word)})`);
+  return `(${sets.join(" and ") || info(match)})`;
 }
 
 const faulty = (gpus: string) => `(${gpus} and on (uuid) ${FAULT})`;
@@ -29,11 +38,12 @@ const faulty = (gpus: string) => `(${gpus} and on (uuid) ${FAULT})`;
 /** Gives each GPU the value 1 if it is healthy, and otherwise 0. */
 const withHealth = (gpus: string, all = gpus) => `0 * ${faulty(gpus)} or on (uuid) ${all}`;
 
-async function loadInventory(api: Client, gpus: string, time: number) {
+async function loadInventory(api: Client, gpus: string, time: number, wantsAll: boolean) {
+  const sample = `bottomk(${MAX_ROWS}, ${withHealth(gpus, `topk(${MAX_ROWS}, ${gpus})`)})`;
   const [groups, faults, some] = await Promise.all([
     api.query(`count by (model, driver) (${gpus})`, time),
     api.query(`count by (model, driver) (${faulty(gpus)})`, time),
-    api.query(`bottomk(${MAX_ROWS}, ${withHealth(gpus, `topk(${MAX_ROWS}, ${gpus})`)})`, time),
+    api.query(wantsAll ? withHealth(gpus) : sample, time),
   ]);
   groups.sort((a, b) => compareText(a.labels.model, b.labels.model) || b.value - a.value);
   some.sort((a, b) => a.value - b.value || compareLocations(a.labels, b.labels));
@@ -54,8 +64,10 @@ async function exportCSV(gpus: string, time: number) {
 export function InventoryPage() {
   const window = useWindow(2 * DAY);
   const gpus = selectedGPUs();
-  const load = useLoad((api) => loadInventory(api, gpus, window.end), [gpus, window.end]);
-  const empty = useSession().matchers.length ? "None that this credential may see." : "No GPU matches at this time.";
+  const isSorted = Boolean(orderOf("gpus").title); // Another order needs all rows.
+  const load = useLoad((api) => loadInventory(api, gpus, window.end, isSorted), [gpus, window.end, isSorted]);
+  const none = useSession().matchers.length ? "None that this credential may see." : "No GPU matches at this time.";
+  const empty = <NoRows text={none} filters={["q", ...FILTERS]} />;
   const column = (title: string, name: string) => ({ title, value: (s: Sample) => s.labels[name] });
   const groupColumn = (title: string, name: string) => ({
     title,
@@ -90,7 +102,7 @@ export function InventoryPage() {
               title="GPUs"
               note={
                 some.length < total(groups)
-                  ? `A sample of ${format(some.length)}, the unhealthy ones first. Filter them, or get all as CSV.`
+                  ? `A sample of ${format(some.length)}, the unhealthy ones first. Filter them, or sort them to see all.`
                   : ""
               }
             >

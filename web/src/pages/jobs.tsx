@@ -1,8 +1,10 @@
 import { Field, FilterChips, Select, TimePicker } from "../components/controls";
 import { Badge, Card, Loaded, PageHeader } from "../components/layout";
+import { NoRows, PAST_THE_END, Pager } from "../components/lists";
 import { type Column, Table } from "../components/table";
-import { useLoad } from "../lib/api";
-import { format, formatSpan, plural } from "../lib/format";
+import { type Client, useLoad } from "../lib/api";
+import { format, formatSpan } from "../lib/format";
+import { RUN_INFO } from "../lib/owners";
 import {
   type Run,
   formatCost,
@@ -14,16 +16,40 @@ import {
   runStates,
   stateName,
 } from "../lib/runs";
+import { wordsOf } from "../lib/search";
 import { DAY, MINUTE, type SetWindow, formatAge, parseTime, setWindow, useWindow } from "../lib/time";
 import { type Params, param, setParams } from "../lib/url";
 
 const PAGE_SIZE = 50;
 
 /** These parameters of the page are the API's too. */
-const settings = ["search", "user", "team", "state", "cluster", "workload", "sort", "order", "offset"];
+const filterNames = ["search", "user", "team", "state", "cluster", "workload"];
+const settings = [...filterNames, "sort", "order", "offset"];
 
-const columns = (currency: string): Column<Run>[] => [
+async function loadPage(api: Client, filter: Params) {
+  // Unlike the runs, these lookups are subject to the tenant's limits. The page works without them.
+  const valuesOf = (label: string, metric: string) =>
+    api
+      .get<string[]>(`label/${label}/values`, { "match[]": metric, start: filter.start, end: filter.end })
+      .catch(() => []);
+  const request = { ...filter };
+  // A whole name, in any case, is matched exactly, so that ada's bookmark omits adam. Any other text is a search.
+  for (const label of ["user", "team"].filter((label) => filter[label])) {
+    const typed = String(filter[label]).toLowerCase();
+    const names = (await valuesOf(label, RUN_INFO)).filter((name) => name.toLowerCase() === typed);
+    request[label] = names.length === 1 ? names[0] : "";
+    if (!request[label]) request.search = [request.search, ...wordsOf(typed).map((w) => `${label}=${w}`)].join(" ");
+  }
+  const [page, clusters] = await Promise.all([
+    loadRuns(api, request, param("price")),
+    valuesOf("cluster", "varve:ledger_team_seconds"),
+  ]);
+  return { ...page, hasClusters: new Set([...clusters, ...page.runs.map((run) => run.cluster)]).size > 1 };
+}
+
+const columns = (currency: string, hasClusters: boolean): Column<Run>[] => [
   { title: "Job", value: runName, link: runLink },
+  { title: "Cluster", value: (run) => (hasClusters ? run.cluster : undefined) },
   { title: "Team", value: (run) => run.team || "unknown" },
   { title: "User", value: (run) => run.user || "unknown" },
   {
@@ -56,7 +82,7 @@ export function JobsPage() {
   const window = useWindow(7 * DAY, 5 * MINUTE);
   const chosen = Object.fromEntries(settings.map((name) => [name, param(name)]));
   const filter = { ...chosen, start: window.end - window.range, end: window.end, limit: PAGE_SIZE };
-  const load = useLoad((api) => loadRuns(api, filter, param("price")), [filter, param("price")]);
+  const load = useLoad((api) => loadPage(api, filter), [filter, param("price")]);
   const field = (name: string, label: string) => (
     <Field label={label} placeholder={label} value={param(name)} onChange={(v) => changeList({ [name]: v.trim() })} />
   );
@@ -86,17 +112,23 @@ export function JobsPage() {
       </PageHeader>
       <Card title="Runs" note="Figures are for the whole run. ≤ marks an upper bound." actions={filters}>
         <Loaded load={load} what="the jobs">
-          {({ runs, total, currency, notes }) => (
+          {({ runs, total, currency, notes, hasClusters }) => (
             <>
               <Table
                 id="runs"
                 rows={runs}
-                columns={columns(currency)}
+                columns={columns(currency, hasClusters)}
                 limit={PAGE_SIZE}
                 serverOrder={serverOrder}
-                empty="No run matches in this time range."
+                empty={
+                  total ? (
+                    PAST_THE_END
+                  ) : (
+                    <NoRows text="No run matches in this time range." filters={filterNames} window={window} />
+                  )
+                }
               />
-              <Pager total={total} />
+              <Pager name="offset" size={PAGE_SIZE} total={total} noun="run" />
               {notes.map((note) => (
                 <p class="footnote">{note}</p>
               ))}
@@ -105,23 +137,5 @@ export function JobsPage() {
         </Loaded>
       </Card>
     </>
-  );
-}
-
-function Pager({ total }: { total: number }) {
-  const offset = Number(param("offset"));
-  if (!offset && total <= PAGE_SIZE) return null;
-  return (
-    <div class="controls">
-      <button disabled={!offset} onClick={() => setParams({ offset: Math.max(0, offset - PAGE_SIZE) })}>
-        Previous
-      </button>
-      <button disabled={offset + PAGE_SIZE >= total} onClick={() => setParams({ offset: offset + PAGE_SIZE })}>
-        Next
-      </button>
-      <span class="muted">
-        Page {Math.ceil(offset / PAGE_SIZE) + 1} of {Math.ceil(total / PAGE_SIZE)}, {plural(total, "run")}
-      </span>
-    </div>
   );
 }

@@ -1,5 +1,7 @@
 // Shows the ranking of /api/v1/gpu/suspects; see gpu/capacity/suspects.go.
+import { Search, searchFilter } from "../components/controls";
 import { Badge, Card, Loaded, Notice, PageHeader } from "../components/layout";
+import { NoRows } from "../components/lists";
 import { type Column, Table } from "../components/table";
 import { type Sample, useLoad } from "../lib/api";
 import { formatDate, formatTime } from "../lib/format";
@@ -29,8 +31,12 @@ const RANKING =
   "By fault episodes, then by the latest of them, then by each further column. GPUs that fail together count once. " +
   "On a real fleet, a quarter of the first twenty failed again within 30 days.";
 
+const fault = (text: string) => faultName({ reason: text, xid: text.match(/^xid (\d+)$/)?.[1] ?? "" });
+const textsOf = (n: Suspect) => [n.node, n.cluster, ...n.faults.map(fault), ...n.alerts, ...n.episodes];
+
 export function SuspectsPage() {
   const now = useNow(5 * MINUTE);
+  const matches = searchFilter();
   const load = useLoad(
     async (api) => {
       const suspects = await api.get<Suspects>("gpu/suspects");
@@ -44,7 +50,9 @@ export function SuspectsPage() {
       <PageHeader
         title="Suspect nodes"
         below={load.data && `Evidence of the 28 days since ${formatDate(parseTime(load.data.start))}`}
-      />
+      >
+        <Search label="Filter" placeholder="Node, fault or alert" />
+      </PageHeader>
       <Loaded load={load} what="the suspect nodes">
         {(suspects) => (
           <>
@@ -55,9 +63,13 @@ export function SuspectsPage() {
               <Table
                 id="suspects"
                 columns={columnsOf(suspects)}
-                rows={suspects.nodes}
+                rows={suspects.nodes.filter((n) => matches(() => textsOf(n)))}
                 limit={25}
-                empty="There is no evidence against any node."
+                empty={
+                  <NoRows
+                    text={suspects.nodes.length ? "No node matches." : "There is no evidence against any node."}
+                  />
+                }
               />
             </Card>
           </>
@@ -70,7 +82,6 @@ export function SuspectsPage() {
 function columnsOf({ start, end, nodes, critical }: Suspects & { critical: Sample[] }): Column<Suspect>[] {
   const page = ({ cluster, node }: Suspect) => links.node({ cluster, node }, during(parseTime(start), parseTime(end)));
   const severalClusters = new Set(nodes.map((n) => n.cluster)).size > 1;
-  const fault = (text: string) => faultName({ reason: text, xid: text.match(/^xid (\d+)$/)?.[1] ?? "" });
   const isCritical = (n: Suspect, name: string) =>
     critical.some(({ labels: l }) => l.alertname === name && l.node === n.node && (l.cluster ?? "") === n.cluster);
   return [

@@ -54,7 +54,7 @@ export function UnusedMetrics() {
 }
 
 function Proposal({ unusedFor, target }: { unusedFor: string; target: string }) {
-  const load = useLoad((api) => api.get<UsageReport>("status/usage", { unused_for: unusedFor }), []);
+  const load = useLoad((api) => api.get<UsageReport>("status/usage", { unused_for: unusedFor, limit: 0 }), []);
   return (
     <Loaded load={load} what="the unused metrics">
       {(report) => (
@@ -64,7 +64,7 @@ function Proposal({ unusedFor, target }: { unusedFor: string; target: string }) 
             rows={report.metrics}
             empty="There is nothing to drop."
             columns={[
-              { title: "Largest unused metrics", value: (m) => m.name },
+              { title: "Unused metric", value: (m) => m.name },
               { title: "Active series", unit: "number", value: (m) => m.activeSeries },
               { title: "Bytes per day", unit: "bytes", value: (m) => m.bytesPerDay || undefined },
             ]}

@@ -1,0 +1,47 @@
+// What surrounds the rows of a list: its pages, and the reason why it has no rows.
+import { useSession } from "../lib/api";
+import { formatSpan, plural } from "../lib/format";
+import type { Window } from "../lib/time";
+import { param, setParams } from "../lib/url";
+
+/** Turns the pages of a list. The parameter name holds the number of rows before the page. */
+export function Pager({ name, size, total, noun }: { name: string; size: number; total: number; noun: string }) {
+  const offset = Number(param(name));
+  if (!offset && total <= size) return null;
+  const pages = Math.max(1, Math.ceil(total / size));
+  const previous = Math.max(0, Math.min(offset - size, (pages - 1) * size));
+  return (
+    <div class="controls">
+      <button disabled={!offset} onClick={() => setParams({ [name]: previous || undefined })}>
+        Previous
+      </button>
+      <button disabled={offset + size >= total} onClick={() => setParams({ [name]: offset + size })}>
+        Next
+      </button>
+      <span class="muted">
+        Page {Math.ceil(offset / size) + 1} of {pages}, {plural(total, noun)}
+      </span>
+    </div>
+  );
+}
+
+export const PAST_THE_END = "The list ends before this page.";
+
+/** Follows the text that a list is empty with all that limits the list. filters names the parameters that do. */
+export function NoRows({ text, filters = ["q"], window }: { text: string; filters?: string[]; window?: Window }) {
+  const { tenants, defaultTenant, matchers } = useSession();
+  const describe = (name: string) => `${/^(q|search.*)$/.test(name) ? "" : `${name} `}“${param(name)}”`;
+  const chosen = filters.filter((name) => param(name)).map(describe);
+  const hasOneTenant = tenants.length === 1 && tenants[0] !== "*";
+  const limits = [
+    chosen.length && `Filter: ${chosen.join(", ")}.`,
+    window && `Time range: ${formatSpan(window.end - window.range, window.end)}.`,
+    `Tenant: ${param("tenant", hasOneTenant ? tenants[0] : defaultTenant)}.`,
+    matchers.length && `This credential sees only ${matchers.join(", ")}.`,
+  ];
+  return (
+    <>
+      {text} <small>{limits.filter(Boolean).join(" ")}</small>
+    </>
+  );
+}

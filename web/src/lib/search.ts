@@ -1,0 +1,26 @@
+// The one rule by which typed text finds names. gpu/capacity/tally/listing.go splits the server's searches likewise.
+import type { Labels } from "./api";
+
+/**
+ * Splits a text at spaces, and at the punctuation with which pages join names, as in "team / job" and "name (48230)".
+ * A number keeps the slash before it, and must then be a whole value: as a part, the 3 of "node-3 / 3" is in "node-3".
+ */
+export const wordsOf = (text: string): string[] =>
+  text.toLowerCase().match(/(?<= )\/ \d+(?![^\s/(),])|[^\s/(),]+/g) ?? [];
+
+/** Returns the number that a word wants as a whole value, if it does. */
+export const wholeNumber = (word: string) => (word.startsWith("/ ") ? word.slice(2) : undefined);
+
+/** Returns the text that a label must contain. The word xid=79 asks the label xid only for 79. */
+export const partIn = (label: string, word: string) =>
+  word.startsWith(`${label.toLowerCase()}=`) ? word.slice(label.length + 1) : word;
+
+export type Texts = (string | Labels | undefined)[];
+
+/** Reports whether each word is in one of some texts or labels. */
+export function hasWords(words: string[], texts: Texts) {
+  const labels = texts.flatMap((text) => Object.entries(typeof text === "string" ? { text } : (text ?? {})));
+  const has = (word: string, label: string, value: unknown) =>
+    typeof value === "string" && (value === wholeNumber(word) || value.toLowerCase().includes(partIn(label, word)));
+  return words.every((word) => labels.some(([label, value]) => has(word, label, value)));
+}
