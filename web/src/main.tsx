@@ -4,7 +4,7 @@ import { Field, IconButton, Search } from "./components/controls";
 import { moveThroughResults } from "./components/found";
 import { Loaded, Notice, UnheardAlerts } from "./components/layout";
 import { SilencesProvider } from "./components/silences";
-import { WithTenant, knownTenants, releaseTenant } from "./components/tenant";
+import { WithTenant, impliedTenant, knownTenants, releaseTenant } from "./components/tenant";
 import { Client, type Session, SessionContext, getToken, reloadIfTokenChanged, setToken, useLoad } from "./lib/api";
 import { ThemeContext, useThemeSetting } from "./lib/theme";
 import { currentPage, currentSubject, href, interceptLink, navigate, param, setParams, useLocation } from "./lib/url";
@@ -140,8 +140,7 @@ function FleetSearch() {
 }
 
 function Identity({ session }: { session: Session }) {
-  const { tenants, defaultTenant, matchers, credential } = session;
-  const isSingle = tenants.length === 1 && tenants[0] !== "*";
+  const { matchers, credential } = session;
   return (
     <>
       {matchers.length > 0 && (
@@ -154,7 +153,7 @@ function Identity({ session }: { session: Session }) {
         <Field
           label="Tenant"
           value={param("tenant")}
-          placeholder={isSingle ? tenants[0] : defaultTenant}
+          placeholder={impliedTenant(session)}
           suggestions={knownTenants(session)}
           onChange={(tenant) => setParams({ tenant: tenant.trim() })}
         />

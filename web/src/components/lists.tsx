@@ -3,6 +3,7 @@ import { useSession } from "../lib/api";
 import { formatSpan, plural } from "../lib/format";
 import type { Window } from "../lib/time";
 import { param, setParams } from "../lib/url";
+import { impliedTenant } from "./tenant";
 
 /** Turns the pages of a list. The parameter name holds the number of rows before the page. */
 export function Pager({ name, size, total, noun }: { name: string; size: number; total: number; noun: string }) {
@@ -29,15 +30,14 @@ export const PAST_THE_END = "The list ends before this page.";
 
 /** Follows the text that a list is empty with all that limits the list. filters names the parameters that do. */
 export function NoRows({ text, filters = ["q"], window }: { text: string; filters?: string[]; window?: Window }) {
-  const { tenants, defaultTenant, matchers } = useSession();
+  const session = useSession();
   const describe = (name: string) => `${/^(q|search.*)$/.test(name) ? "" : `${name} `}“${param(name)}”`;
   const chosen = filters.filter((name) => param(name)).map(describe);
-  const hasOneTenant = tenants.length === 1 && tenants[0] !== "*";
   const limits = [
     chosen.length && `Filter: ${chosen.join(", ")}.`,
     window && `Time range: ${formatSpan(window.end - window.range, window.end)}.`,
-    `Tenant: ${param("tenant", hasOneTenant ? tenants[0] : defaultTenant)}.`,
-    matchers.length && `This credential sees only ${matchers.join(", ")}.`,
+    `Tenant: ${param("tenant", impliedTenant(session))}.`,
+    session.matchers.length && `This credential sees only ${session.matchers.join(", ")}.`,
   ];
   return (
     <>

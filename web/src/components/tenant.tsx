@@ -19,6 +19,10 @@ export function knownTenants({ tenants, tenantsWithData = [], defaultTenant }: S
   return [...new Set([...preferred, ...tenantsWithData, defaultTenant, ...tenants])].filter((t) => t && t !== "*");
 }
 
+/** Returns the tenant that the server reads if the URL names none. */
+export const impliedTenant = ({ tenants, defaultTenant }: Session) =>
+  tenants.length === 1 && tenants[0] !== "*" ? tenants[0] : defaultTenant;
+
 /** Demotes the URL's tenant to a wish, because the next credential may not be able to read it. */
 export function releaseTenant() {
   setParams({ tenant: undefined, wish: param("tenant") || param("wish") }, "replaceState");

@@ -8,6 +8,7 @@ import { MINUTE, parseTime, useNow } from "../lib/time";
 import { href, param } from "../lib/url";
 import { searchFilter } from "./controls";
 import { Card, Loaded, Notice } from "./layout";
+import { NoRows } from "./lists";
 import { Table } from "./table";
 
 const rangeOf = (v: Verdict) => formatSpan(parseTime(v.start), parseTime(v.end));
@@ -46,7 +47,7 @@ function useVerdicts(failure?: string) {
 export function VerdictList() {
   const load = useVerdicts();
   const matches = searchFilter();
-  const isWanted = (v: Verdict) => matches(() => [`${subjectOf(v)} ${byline(v)} ${statusOf(v)}`]);
+  const isWanted = (v: Verdict) => matches(() => [subjectOf(v), byline(v), statusOf(v), v.cluster]);
   const hasSeveralClusters = new Set(load.data?.map((v) => v.cluster)).size > 1;
   const nodeLink = ({ cluster = "", node, start, end }: Verdict) =>
     node && links.node({ cluster, node }, around(parseTime(start), parseTime(end)));
@@ -60,7 +61,7 @@ export function VerdictList() {
           <Table
             id="verdicts"
             rows={verdicts.filter(isWanted).toReversed()}
-            empty="None."
+            empty={<NoRows text="None." />}
             columns={[
               { title: "Verdict", value: (v) => v.number, render: (v) => `${v.number}: ${kindOf(v)}` },
               { title: "Node or workload", value: subjectOf, link: nodeLink },
