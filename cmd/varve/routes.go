@@ -164,7 +164,8 @@ func (s *server) addQueryRoutes(t *routeTable) {
 		Now:            s.flags.now,
 		Reload:         s.reloadCapacityFiles,
 	})
-	t.add(t.queryOneTenant, reports.ServeHTTP, "/api/v1/capacity", capacity.PricesPath, capacity.RunsPath)
+	t.add(t.queryOneTenant, reports.ServeHTTP, "/api/v1/capacity", capacity.PricesPath, capacity.RunsPath,
+		capacity.ClosingPath)
 	t.add(t.adminTenant, reports.ServeHTTP, capacity.ClosePath, capacity.ReopenPath)
 	t.add(t.readTenant, reports.ServeHTTP, capacity.SuspectsPath) // A ranking of only some nodes would mislead.
 

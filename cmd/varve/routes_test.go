@@ -53,10 +53,11 @@ var access = map[string]string{
 	"reader restricted multi": `query query_range query_exemplars explain series labels label/{name}/values
 		search/metric_names search/label_names search/label_values read /federate metadata format_query parse_query
 		status/active_queries status/query_limits`,
-	"reader restricted": "status/tsdb alerts/external rules/backtest capacity capacity/prices gpu/runs gpu/verdicts",
-	"ruler":             "/config/v1/rules /config/v1/rules/{namespace} /config/v1/rules/{namespace}/{group}",
-	"reader":            `status/tsdb/blocks status/tenant status/usage rules alerts silences gpu/suspects gpu/doctor`,
-	"writer":            "write push /otlp/v1/metrics otlp/v1/metrics",
+	"reader restricted": `status/tsdb alerts/external rules/backtest capacity capacity/prices capacity/closing gpu/runs
+		gpu/verdicts`,
+	"ruler":  "/config/v1/rules /config/v1/rules/{namespace} /config/v1/rules/{namespace}/{group}",
+	"reader": `status/tsdb/blocks status/tenant status/usage rules alerts silences gpu/suspects gpu/doctor`,
+	"writer": "write push /otlp/v1/metrics otlp/v1/metrics",
 	"admin operator": `admin/tsdb/delete_series admin/tsdb/deletions admin/tsdb/cancel_deletion
 		admin/tsdb/clean_tombstones admin/tsdb/snapshot rules/backfill admin/log admin/undo admin/erase
 		admin/billing/close admin/billing/reopen admin/gpu/verdict admin/cancel_query`,

@@ -106,6 +106,10 @@ func TestVerdictsChangeBills(t *testing.T) {
 	corrections := s.monthReport(month(1), "&format=csv&table=corrections")
 	require.Regexp(t, `,a,[^,]*,idle,withdrawal 4 by anonymous,team,20,`, corrections)
 	require.Regexp(t, `,a,[^,]*,blocked,withdrawal 4 by anonymous,operator,-20,`, corrections)
+	for n := range 2 {
+		require.Contains(t, s.monthReport(month(n), "&format=csv&table=correction-totals"),
+			"withdrawal 4 by anonymous,"+month(0)+","+month(1)+",20,-20,")
+	}
 	teams, err := csv.NewReader(strings.NewReader(s.monthReport(month(1), "&format=csv&table=teams"))).ReadAll()
 	require.NoError(t, err)
 	require.Empty(t, teams[1][slices.Index(teams[0], "wasteRatio")], "the team has had no GPU in this month")

@@ -62,21 +62,63 @@ func (b builder) corrections() *Table {
 				continue
 			}
 			payer := "operator"
-			if slices.Contains(tally.ChargedStates, seconds[0].Get("state")) {
+			if isPaidByTeam(seconds[0]) {
 				payer = "team"
 			}
 			groups[strings.Join([]string{c.Month, c.Start.Format(time.DateOnly), key, payer}, tally.KeySeparator)] = seconds
 		}
 	}
 	measures := []measure{costOf("cost", "Cost", groups), hoursOf("change", "Change", groups)}
-	t := table("corrections", "Billing corrections", by, keys(groups), measures, measures[0])
+	t := table("corrections", "Billing corrections", by, keys(groups), measures, magnitudeOf(measures[0]))
 	t.Note = "The ledger of these days has changed since they were closed. They keep their prices, and are billed in " +
 		"the given month."
 	// What the operator pays is charged to no department.
-	maps.DeleteFunc(groups, func(_ string, seconds tally.Amounts) bool {
-		return !slices.Contains(tally.ChargedStates, seconds[0].Get("state"))
-	})
+	maps.DeleteFunc(groups, func(_ string, seconds tally.Amounts) bool { return !isPaidByTeam(seconds[0]) })
 	return b.withPlacements(t, by, groups)
+}
+
+// correctionTotals adds up the corrections by their cause and the month that bills them. Unlike the other tables, it
+// also has those that change the range's days, but are billed after it.
+func (b builder) correctionTotals() *Table {
+	byTeams, byOperator := map[string]tally.Amounts{}, map[string]tally.Amounts{}
+	changed := map[string][]string{}
+	for _, c := range slices.Concat(b.charges.All, b.charges.Later) {
+		for _, x := range c.Seconds {
+			if !c.IsCorrection || math.Abs(x.Value) <= billing.Tolerance {
+				continue
+			}
+			key := x.Get(billing.CauseLabel) + tally.KeySeparator + c.Month
+			changed[key] = append(changed[key], c.ChangedMonth)
+			if isPaidByTeam(x) {
+				byTeams[key] = append(byTeams[key], x)
+			} else {
+				byOperator[key] = append(byOperator[key], x)
+			}
+		}
+	}
+	measures := []measure{
+		costOf("cost", "Charged to teams", byTeams), costOf("carried", "Carried by the operator", byOperator),
+		hoursOf("change", "Change for teams", byTeams),
+	}
+	rows := slices.Collect(maps.Keys(changed))
+	t := table("correction-totals", "Corrections by cause", []string{billing.CauseLabel, "month"}, rows, measures,
+		magnitudeOf(measures[0]))
+	t.Columns[1].Title = "Billed in"
+	t.Columns = slices.Insert(t.Columns, 1, Column{ID: "changed", Title: "Changed month"})
+	for i, key := range rows { // table has sorted them.
+		t.Rows[i] = slices.Insert(t.Rows[i], 1, any(strings.Join(slices.Compact(changed[key]), ", ")))
+	}
+	t.Note = "A closed month keeps its bill, so a later month bills the difference. A negative amount is a refund."
+	return t
+}
+
+func isPaidByTeam(x tally.Amount) bool {
+	return x.Get("team") != "" && slices.Contains(tally.ChargedStates, x.Get("state"))
+}
+
+// magnitudeOf orders rows so that a large refund comes as early as a large charge.
+func magnitudeOf(m measure) measure {
+	return measure{value: func(key string) float64 { return math.Abs(m.value(key)) }}
 }
 
 // correctedSeconds returns the charged time of the range's billing corrections.

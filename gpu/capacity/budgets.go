@@ -134,7 +134,7 @@ func (r *Report) addAccounts(req Request, overview *spending.Overview) *Table {
 	}
 
 	t := table(budgetsTable, "Budgets", strings.Fields("department team period unit status"), nil, nil, measure{})
-	t.Note = "As of " + overview.AsOf.Format(tally.TimeFormat) + ". A row without a team is a whole department. " +
+	t.Note = "As of " + overview.AsOf.Format(tally.TimeFormat) + ". A department's figures include its teams. " +
 		spending.Method + " Waste is the idle and stalled time that is expected in the rest of the period."
 	t.Columns = append(t.Columns, Column{ID: "runsOut", Title: "Runs out"})
 	for _, id := range strings.Fields("budget spent remaining projected error gap waste") {

@@ -68,8 +68,7 @@ func (b builder) focus() (*Table, error) {
 // GPU-seconds.
 func (b builder) focusRow(c *billing.Charge, x tally.Amount) []any {
 	var payer, department, costCenter, invoice, class string
-	// A team pays for busy, idle and stalled time. An empty payer means that the operator carries the cost.
-	if slices.Contains(tally.ChargedStates, x.Get("state")) {
+	if isPaidByTeam(x) { // An empty payer means that the operator carries the cost.
 		payer = x.Get("team")
 		department, costCenter = x.Get(billing.DepartmentLabel), x.Get(billing.CostCenterLabel)
 	}
@@ -86,7 +85,9 @@ func (b builder) focusRow(c *billing.Charge, x tally.Amount) []any {
 	}
 	hours := x.Value / 3600
 	sku := cmp.Or(x.Get("model"), "GPU")
-	cost := hours * x.Price
+	cost := hours*x.Price + 0 // The addition turns the -0 of a refund at a price of 0 into 0.
+	// The format requires a provider.
+	operator := cmp.Or(strings.TrimSpace(b.operator), "Operator")
 	details, _ := json.Marshal(map[string]any{"GpuCount": 1, "x_Model": sku}) // It cannot fail for these types.
 	utc := func(t time.Time) string { return t.UTC().Format(time.RFC3339) }
 	row := []any{
@@ -94,7 +95,7 @@ func (b builder) focusRow(c *billing.Charge, x tally.Amount) []any {
 		cost, cost, cost, cost, x.Price, x.Price, b.Currency,
 		hours, "GPU-Hours", hours, "GPU-Hours", "Standard",
 		sku, fmt.Sprintf("%s@%g", sku, x.Price), "GPU Time", string(details),
-		b.Tenant, b.Tenant, payer, payer, b.operator, b.operator, b.operator,
+		b.Tenant, b.Tenant, payer, payer, operator, operator, operator,
 		"Usage", class, "Usage-Based", description, "Compute", "GPU",
 		x.Get("cluster"), x.Get("team"), x.Get("model"), x.Get("state"), x.Get(billing.CauseLabel),
 		department, costCenter,

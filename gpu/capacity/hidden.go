@@ -54,7 +54,7 @@ func (r *Request) hiddenFigures(restriction tenant.Restriction) (ids []string) {
 func (r *Report) blank(ids []string) {
 	for i, f := range r.Summary {
 		if slices.Contains(ids, f.ID) {
-			r.Summary[i].Value = nil
+			r.Summary[i] = Figure{Column: f.Column, isHidden: true}
 		}
 	}
 	for _, t := range r.Tables {
@@ -66,4 +66,9 @@ func (r *Report) blank(ids []string) {
 			}
 		}
 	}
+}
+
+// visibleFigures returns the summary for people, to whom a blank figure would look like a fault.
+func (r *Report) visibleFigures() []Figure {
+	return slices.DeleteFunc(slices.Clone(r.Summary), func(f Figure) bool { return f.isHidden })
 }

@@ -18,7 +18,7 @@ var reportTemplate string
 func (r *Report) writeHTML(w io.Writer) error {
 	t, err := template.New("report").Funcs(template.FuncMap{
 		"format": r.format, "unit": r.unit, "heading": r.heading, "forecastTitle": r.forecastTitle,
-		"title": r.title, "periodChart": r.periodChart, "forecastChart": r.forecastChart,
+		"title": r.title, "periodChart": r.periodChart, "forecastChart": r.forecastChart, "figures": r.visibleFigures,
 	}).Parse(reportTemplate)
 	if err != nil {
 		return err

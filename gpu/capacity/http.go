@@ -38,6 +38,7 @@ const (
 	SuspectsPath = "/api/v1/gpu/suspects"
 	RunsPath     = "/api/v1/gpu/runs"
 	PricesPath   = "/api/v1/capacity/prices"
+	ClosingPath  = "/api/v1/capacity/closing"
 	ClosePath    = "/api/v1/admin/billing/close"
 	ReopenPath   = "/api/v1/admin/billing/reopen"
 )
@@ -72,8 +73,11 @@ func NewHandler(opts Options) *Handler {
 func (h *Handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	serve := h.render
 	methods := []string{http.MethodGet, http.MethodPost}
-	if r.URL.Path == ClosePath || r.URL.Path == ReopenPath {
-		serve = h.changeMonth
+	switch r.URL.Path {
+	case ClosingPath:
+		serve = h.serveMonth
+	case ClosePath, ReopenPath:
+		serve = h.serveMonth
 		methods = []string{http.MethodPost}
 	}
 	if !slices.Contains(methods, r.Method) {
@@ -139,11 +143,11 @@ func (h *Handler) newRequest(ctx context.Context, params url.Values) (Request, e
 	return req, nil
 }
 
-// changeMonth closes or reopens a month, with the server's own settings.
-func (h *Handler) changeMonth(r *http.Request) (any, error) {
+// serveMonth closes or reopens a month, or says whether it can be closed, with the server's own settings.
+func (h *Handler) serveMonth(r *http.Request) (any, error) {
 	ctx := r.Context()
 	month := r.Form.Get("month")
-	if start, err := time.Parse(billing.MonthFormat, month); err != nil || start.After(h.opts.Now()) {
+	if _, err := time.Parse(billing.MonthFormat, month); err != nil {
 		return nil, series.Errorf(series.Invalid, "month must be a past one such as 2026-11, got %.80q", month)
 	}
 	force, err := httpapi.BoolParam(r.Form, "force", false)
@@ -152,19 +156,24 @@ func (h *Handler) changeMonth(r *http.Request) (any, error) {
 	}
 	// Closing fixes the prices and departments in the statement, so they must be current. Reopening stores neither, and
 	// ignores the error.
-	if err := h.opts.Reload(); err != nil && r.URL.Path == ClosePath {
-		return nil, series.Errorf(series.Invalid, "cannot close %s: %w", month, err)
+	obstacle := h.opts.Reload()
+	if obstacle != nil {
+		obstacle = series.Errorf(series.Invalid, "cannot close %s: %w", month, obstacle)
 	}
 
 	req, err := h.newRequest(ctx, url.Values{"range": {month}})
 	if err != nil {
 		return nil, err
 	}
-	change := req.Close
-	if r.URL.Path == ReopenPath {
-		change = req.Reopen
+	switch {
+	case r.URL.Path == ClosingPath:
+		return req.Readiness(ctx, h.opts.Bucket, h.opts.Query, obstacle)
+	case r.URL.Path == ReopenPath:
+		return req.Reopen(ctx, h.opts.Bucket, h.opts.Query, force)
+	case obstacle != nil:
+		return nil, obstacle
 	}
-	return change(ctx, h.opts.Bucket, h.opts.Query, force)
+	return req.Close(ctx, h.opts.Bucket, h.opts.Query, force)
 }
 
 // render serves the endpoints that change nothing: suspects, runs, prices and reports.

@@ -317,7 +317,7 @@ func TestLedgerMatchesSimulation(t *testing.T) {
 		for _, table := range report.Tables {
 			mayBeEmpty := []string{
 				"corrections", oversizedTable, tokensTable, failure.OutageUnexplained, failure.OutageMaintenance,
-				quotasTable, movesTable,
+				quotasTable, movesTable, "correction-totals",
 			}
 			require.True(t, len(table.Rows) > 0 || slices.Contains(mayBeEmpty, table.ID), table.ID)
 			for i, row := range report.records(table.ID) {

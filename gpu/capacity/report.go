@@ -36,6 +36,7 @@ type Report struct {
 	End      time.Time `json:"end"`
 	Timezone string    `json:"timezone"`
 	Team     string    `json:"team,omitempty"`
+	Month    string    `json:"month,omitempty"` // Set if the range names one month.
 	Period   string    `json:"period"`
 	Currency string    `json:"currency"`
 	// IsEstimate says that the request has brought its own prices, so that no cost is what anybody owes.
@@ -82,7 +83,8 @@ const (
 // Figure is a single number. Its value is nil if it is undefined.
 type Figure struct {
 	Column
-	Value any `json:"value"`
+	Value    any  `json:"value"`
+	isHidden bool // The request cannot see its series.
 }
 
 // Table has a string or a number, which may be nil, in each cell.
@@ -157,6 +159,9 @@ func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, erro
 		Team: r.Team, Prices: r.DescribePrices(r.energyPrice), Forecasts: b.forecasts(), IsEstimate: r.IsEstimate,
 		Notes: append(b.scopeNotes(), b.notes()...),
 	}
+	if r.LastMonth == "" {
+		report.Month = r.Month
+	}
 	efficiency := b.efficiency(b.teamUsage, teamUsage)
 	_, reliability := b.reliabilityMeasures()
 	summary := slices.Concat(b.payers(), b.fleetMeasures(), b.failureTotals(), reliability, efficiency, b.runMeasures())
@@ -164,8 +169,8 @@ func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, erro
 		report.Summary = append(report.Summary, Figure{Column: m.Column, Value: tally.Cell(m.value(""))})
 	}
 	report.Tables = []*Table{
-		b.teams(), b.months(), b.corrections(), b.users(), b.workloads(), b.oversized(), b.tokenCosts(), b.goodput(),
-		b.quotaTable(), b.moves(),
+		b.teams(), b.months(), b.correctionTotals(), b.corrections(), b.users(), b.workloads(), b.oversized(),
+		b.tokenCosts(), b.goodput(), b.quotaTable(), b.moves(),
 		b.failureCosts(), b.unexplained(), b.maintenance(), b.offenders(),
 		b.reliabilityTable("causes", "Failures by cause", "cause", "model"),
 		b.reliabilityTable("availability", "Availability by model", "model"),

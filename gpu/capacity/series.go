@@ -199,7 +199,7 @@ func (h *Handler) BillSamples(ctx context.Context, hour time.Time) (m promql.Mat
 	return m, nil
 }
 
-// draft returns the totals with which a month would be closed now, or nil if changeMonth would refuse.
+// draft returns the totals with which a month would be closed now, or nil if serveMonth would refuse.
 func (h *Handler) draft(ctx context.Context, month string) (*billing.Totals, error) {
 	if hasInvalidFile := h.opts.Reload() != nil; hasInvalidFile {
 		return nil, nil

@@ -25,7 +25,7 @@ func (r *Report) WriteText(out io.Writer, width int, queries bool) error {
 	w := &textWriter{width: width, showQueries: queries}
 	r.writeHeading(w)
 	r.writeFindings(w)
-	r.writeFigures(w, r.Summary)
+	r.writeFigures(w, r.visibleFigures())
 
 	for _, f := range r.Forecasts {
 		w.section(r.forecastTitle(f))
@@ -54,7 +54,7 @@ func (r *Report) writeBrief(out io.Writer, width int, queries bool) error {
 	w := &textWriter{width: width, showQueries: queries}
 	r.writeHeading(w)
 	r.writeFindings(w)
-	r.writeFigures(w, slices.DeleteFunc(slices.Clone(r.Summary), func(f Figure) bool {
+	r.writeFigures(w, slices.DeleteFunc(r.visibleFigures(), func(f Figure) bool {
 		return !slices.Contains(mainFigures, f.ID)
 	}))
 

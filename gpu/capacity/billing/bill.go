@@ -30,12 +30,68 @@ func (bk *Book) Draft(ctx context.Context, bkt objstore.Bucket, query rules.Quer
 	if err == nil {
 		return new(bk.totalsOf(s)), nil
 	}
-	isProvisional := !bk.FirstProvisional(bk.Start, bk.End).IsZero()
-	if series.KindOf(err) == series.Invalid || isProvisional {
+	if bk.isRefusal(err) {
 		return nil, nil
 	}
 	return nil, err
 }
+
+// Readiness says whether a month is closed, or else what Close would answer now.
+type Readiness struct {
+	Tenant string `json:"tenant"`
+	// Status is closed, ready, needs-force or blocked. For a restricted credential, it is closed or open.
+	Status string `json:"status"`
+	Reason string `json:"reason,omitempty"` // Why Close would refuse.
+	Next   string `json:"next,omitempty"`   // The month after the last closed one.
+}
+
+// Readiness runs the checks of Close on the book's month, and stores nothing. obstacle is the caller's own reason to
+// refuse the closing, or nil.
+func (bk *Book) Readiness(
+	ctx context.Context, bkt objstore.Bucket, query rules.QueryFunc, obstacle error,
+) (*Readiness, error) {
+	// The span must have the end of the month before, which may have been closed in another time zone.
+	if err := bk.LoadSpan(ctx, bkt, tally.Span{Start: bk.Start.AddDate(0, 0, -15), End: bk.End}); err != nil {
+		return nil, err
+	}
+	r := &Readiness{Tenant: bk.Tenant}
+	if last := bk.lastStatement(); last != nil {
+		r.Next, _ = last.openMonth(bk.Start.Location())
+	}
+	switch {
+	case slices.ContainsFunc(bk.statements, func(s *statement) bool { return s.Month == bk.Month }):
+		r.Status = "closed"
+	case bk.Restriction != "": // The checks read all series, and their findings name nodes, models and totals.
+		r.Status = "open"
+	case obstacle != nil:
+		r.Status, r.Reason = "blocked", obstacle.Error()
+	default:
+		return r, bk.tryClosing(ctx, query, r)
+	}
+	return r, nil
+}
+
+// tryClosing sets the status of an open month, and the reason.
+func (bk *Book) tryClosing(ctx context.Context, query rules.QueryFunc, r *Readiness) error {
+	_, err := bk.close(ctx, query, false)
+	r.Status = "ready"
+	if bk.isRefusal(err) && !bk.isProvisional() { // Provisional hours are better waited for than forced.
+		r.Status, r.Reason = "needs-force", err.Error()
+		_, err = bk.close(ctx, query, true)
+	}
+	if !bk.isRefusal(err) {
+		return err
+	}
+	r.Status, r.Reason = "blocked", err.Error()
+	return nil
+}
+
+// isRefusal reports whether the error of close is the finding of a check, rather than a failure to run it.
+func (bk *Book) isRefusal(err error) bool {
+	return err != nil && (series.KindOf(err) == series.Invalid || bk.isProvisional())
+}
+
+func (bk *Book) isProvisional() bool { return !bk.FirstProvisional(bk.Start, bk.End).IsZero() }
 
 // ClosedSince returns the totals of the statements in force that were made after a time, for months in the range.
 func (bk *Book) ClosedSince(ctx context.Context, bkt objstore.Bucket, since time.Time) (all []Totals, _ error) {

@@ -19,7 +19,7 @@ import (
 )
 
 // Book holds the prices and the statements that apply to a part of the ledger. It serves one request: call Load and
-// then ReadCharges for a report, or else Close or Reopen.
+// then ReadCharges for a report, or else Readiness, Close or Reopen.
 type Book struct {
 	tally.Scope
 	Month      string // Set if the range names a month, or to the first month of a quarter.

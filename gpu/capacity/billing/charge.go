@@ -28,6 +28,7 @@ type Charge struct {
 	Seconds tally.Amounts
 	bill
 	IsCorrection bool
+	ChangedMonth string // The closed month whose ledger a correction is about.
 
 	placements placements
 }
@@ -46,6 +47,8 @@ type Charges struct {
 	Owed     tally.Amounts // The seconds of all charges. Only what is owed may be computed from them.
 	Used     tally.Amounts // The range's own seconds, as they are known now.
 	Warnings []string      // The warnings of the queries.
+	// Later has the corrections of the range's days that are billed after the range. Nothing is owed for them in it.
+	Later []*Charge
 
 	lostDays []billedDay     // The days of closed months that cannot be corrected.
 	unlisted map[string]bool // The teams that the organization file lacks on any of their days.
@@ -149,6 +152,12 @@ func (bk *Book) billOf(t time.Time) bill {
 	return b
 }
 
+// openBill returns the month after the last statement, which must exist.
+func (bk *Book) openBill() bill {
+	month, period := bk.lastStatement().openMonth(bk.Start.Location())
+	return bill{Month: month, Period: period}
+}
+
 // ReadPriced appends the seconds of a metric in the range, with their prices.
 func (bk *Book) ReadPriced(rd *tally.Reader, dst *tally.Amounts, metric string, by []string, matchers ...string) error {
 	for _, s := range bk.spans {
@@ -179,13 +188,6 @@ func (bk *Book) chargeOf(day billedDay, currency string, reader *lineReader) *Ch
 // readStatements adds the charges of closed months and their corrections, and returns the days that it has covered.
 func (bk *Book) readStatements(ctx context.Context, query rules.QueryFunc, d *Charges) (billed []tally.Span, _ error) {
 	reader := bk.newLineReader(tenant.RestrictionFromContext(ctx).Matchers)
-	add := func(b bill, currency string, isCorrection bool, days ...billedDay) {
-		for _, day := range days {
-			c := bk.chargeOf(day, currency, reader)
-			c.bill, c.IsCorrection = b, isCorrection
-			d.All = append(d.All, c)
-		}
-	}
 	for _, s := range bk.statements {
 		isNamed := s.Month >= bk.Month && s.Month <= cmp.Or(bk.LastMonth, bk.Month)
 		if isNamed && s.Currency != bk.Currency {
@@ -195,13 +197,13 @@ func (bk *Book) readStatements(ctx context.Context, query rules.QueryFunc, d *Ch
 		b := bill{Month: s.Month, Period: s.Span, Number: s.Number}
 		for _, day := range s.Days {
 			if bk.Span().Contains(day.Span) {
-				add(b, s.Currency, false, day)
+				c := bk.chargeOf(day, s.Currency, reader)
+				c.bill = b
+				d.All = append(d.All, c)
 				billed = append(billed, day.Span)
 			}
 		}
-		if bk.Span().Has(s.Start) {
-			add(b, s.Currency, true, s.Corrections...)
-		}
+		bk.addCorrections(d, b, s.Currency, s.Corrections, reader)
 	}
 
 	// Corrections that are in no statement yet belong to the first open month, which starts at last.End.
@@ -210,19 +212,38 @@ func (bk *Book) readStatements(ctx context.Context, query rules.QueryFunc, d *Ch
 		if err != nil {
 			return nil, err
 		}
-		month, period := last.openMonth(bk.Start.Location())
-		add(bill{Month: month, Period: period}, bk.Currency, true, pending...)
+		bk.addCorrections(d, bk.openBill(), bk.Currency, pending, reader)
 		d.lostDays = lost
 	}
 	return billed, nil
 }
 
+// addCorrections adds the corrections of a bill to d.All if the range has the bill's start. Otherwise it adds those of
+// the range's days to d.Later.
+func (bk *Book) addCorrections(d *Charges, b bill, currency string, days []billedDay, reader *lineReader) {
+	isOwed := bk.Span().Has(b.Period.Start)
+	dst := &d.Later
+	if isOwed {
+		dst = &d.All
+	}
+	for _, day := range days {
+		if isOwed || bk.Span().Contains(day.Span) {
+			c := bk.chargeOf(day, currency, reader)
+			c.bill, c.IsCorrection, c.ChangedMonth = b, true, bk.billOf(day.Start).Month
+			*dst = append(*dst, c)
+		}
+	}
+}
+
 // readClosedUse returns what the ledger has now for the days whose charges come from statements. If a day has lost
-// data, what has been billed for the day stands in.
+// data, what has been billed for the day stands in. Any other difference is a correction that no statement has yet, which
+// it adds to d.Later unless the range bills it.
 func (bk *Book) readClosedUse(ctx context.Context, query rules.QueryFunc, d *Charges) (used tally.Amounts, _ error) {
 	reader := bk.newLineReader(tenant.RestrictionFromContext(ctx).Matchers)
 	billed := billedSoFar(bk.statements)
+	var pending []billedDay
 	for _, s := range bk.statements {
+		isCorrectedLater := slices.Contains(bk.correctable(), s) && !bk.Span().Has(bk.lastStatement().End)
 		var closed []tally.Span
 		for _, c := range d.All {
 			if c.Number == s.Number && !c.IsCorrection {
@@ -236,12 +257,23 @@ func (bk *Book) readClosedUse(ctx context.Context, query rules.QueryFunc, d *Cha
 		for _, day := range days {
 			if before := billed[day.Start.Unix()]; day.hasLostData(before) {
 				day = before
+			} else if isCorrectedLater {
+				pending = append(pending, billedDay{Span: day.Span, Lines: day.minus(before)})
 			}
 			c := bk.chargeOf(day, s.Currency, reader)
 			c.placements.place(c.Seconds, d.unlisted)
 			used = append(used, c.Seconds...)
 		}
 	}
+
+	pending = slices.DeleteFunc(pending, func(day billedDay) bool { return len(day.Lines) == 0 })
+	if len(pending) == 0 {
+		return used, nil
+	}
+	if err := bk.addCauses(ctx, query, pending); err != nil {
+		return nil, err
+	}
+	bk.addCorrections(d, bk.openBill(), bk.Currency, pending, reader)
 	return used, nil
 }
 

@@ -156,14 +156,16 @@ func billedSoFar(statements []*statement) map[int64]billedDay {
 	return billed
 }
 
+// correctable returns the statements whose days get corrections.
+func (bk *Book) correctable() []*statement {
+	recent := slices.Clone(bk.statements[max(0, len(bk.statements)-correctedMonths):])
+	return slices.DeleteFunc(recent, func(s *statement) bool { return s.Currency != bk.Currency })
+}
+
 // readCorrections returns the corrections that no statement has yet, and the days that differ but have lost data.
 func (bk *Book) readCorrections(ctx context.Context, query rules.QueryFunc) (pending, lost []billedDay, _ error) {
-	recent := bk.statements[max(0, len(bk.statements)-correctedMonths):]
-	billed := billedSoFar(recent)
-	for _, s := range recent {
-		if s.Currency != bk.Currency {
-			continue
-		}
+	billed := billedSoFar(bk.correctable())
+	for _, s := range bk.correctable() {
 		var spans []tally.Span
 		for _, day := range s.Days {
 			spans = append(spans, day.Span)

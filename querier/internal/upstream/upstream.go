@@ -112,8 +112,8 @@ const externalDocs = `externalDocs:
   url: /docs/reference/http-api.md
   description: >-
     This server is Varve, and this document covers only the API that Varve shares with Prometheus. The linked page
-    describes Varve's own endpoints. Those for GPUs are /capacity, /capacity/prices, /gpu/doctor, /gpu/runs,
-    /gpu/suspects, /gpu/verdicts, /admin/gpu/verdict, /admin/billing/close and /admin/billing/reopen.
+    describes Varve's own endpoints. Those for GPUs are /capacity, /capacity/prices, /capacity/closing, /gpu/doctor,
+    /gpu/runs, /gpu/suspects, /gpu/verdicts, /admin/gpu/verdict, /admin/billing/close and /admin/billing/reopen.
 `
 
 // NewOpenAPIHandler serves Prometheus' OpenAPI specification, which it renders for the first request. That takes longer
