@@ -46,10 +46,14 @@ export function Budgets({ report }: { report: Report }) {
   return (
     <>
       {!accounts.length && <Notice>No team or department matches the filter.</Notice>}
-      <AccountCard title="Departments" accounts={budgeted.filter((a) => !a.team)} />
-      <AccountCard title="Teams" accounts={budgeted.filter((a) => a.team)} />
+      <AccountCard report={report} title="Departments" accounts={budgeted.filter((a) => !a.team)} />
+      <AccountCard report={report} title="Teams" accounts={budgeted.filter((a) => a.team)} />
       {others.length > 0 && (
-        <Card title="Without a budget" note={`In ${others[0].unit}, for ${others[0].period}`} actions={<CSV />}>
+        <Card
+          title="Without a budget"
+          note={`In ${others[0].unit}, for ${others[0].period}`}
+          actions={<CSV report={report} />}
+        >
           <Table
             id="unbudgeted"
             rows={others}
@@ -73,7 +77,7 @@ export function TeamBudget({ report }: { report: Report }) {
   const table = tableOf(report, "budgets");
   const accounts = table ? recordsOf<Account>(table).filter(hasBudget) : [];
   if (!accounts.length) return null;
-  return <AccountCard title="Budget" accounts={accounts} footer={<Method report={report} />} />;
+  return <AccountCard report={report} title="Budget" accounts={accounts} footer={<Method report={report} />} />;
 }
 
 function Method({ report }: { report: Report }) {
@@ -81,14 +85,17 @@ function Method({ report }: { report: Report }) {
   return <p class="footnote">{[note, ...warnings].join(" ")}</p>;
 }
 
-const CSV = () => <Download file="budgets.csv" params={{ ...BUDGETS, format: "csv" }} text="CSV" quiet />;
+const CSV = ({ report }: { report: Report }) => (
+  <Download report={report} params={{ ...BUDGETS, format: "csv" }} text="CSV" quiet />
+);
 
-function AccountCard({ title, accounts, footer }: { title: string; accounts: Account[]; footer?: VNode }) {
+function AccountCard(props: { report: Report; title: string; accounts: Account[]; footer?: VNode }) {
+  const { report, title, accounts, footer } = props;
   const [shown, setShown] = useState(10);
   if (!accounts.length) return null;
   const listed = accounts.filter((a, i) => i < shown || showsGrowth(a));
   return (
-    <Card title={title} actions={<CSV />}>
+    <Card title={title} actions={<CSV report={report} />}>
       <div class="legend">
         <span>
           <Swatch color="busy" /> Spent

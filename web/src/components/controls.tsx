@@ -56,7 +56,7 @@ export function FilterChips({ names }: { names: readonly string[] }) {
     ));
 }
 
-/** Saves a file. A link could not send the token. */
+/** Saves a file, once it has a name. A link could not send the token. */
 export function DownloadButton(props: { file: string; text: string; quiet?: boolean; content(): Promise<Blob> }) {
   const [error, setError] = useState("");
   const save = async () => {
@@ -74,6 +74,7 @@ export function DownloadButton(props: { file: string; text: string; quiet?: bool
       <button
         class={props.quiet ? "quiet" : undefined}
         title={`Download ${props.file}`}
+        disabled={!props.file}
         onClick={() => save().catch((e) => setError(e.message))}
       >
         <Icon name="download" /> {props.text}

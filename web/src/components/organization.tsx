@@ -100,7 +100,7 @@ function Moves({ report }: { report: Report }) {
     <Card
       title={table.title}
       note={table.note}
-      actions={<Download file="moves.csv" params={{ format: "csv", table: "moves" }} text="CSV" quiet />}
+      actions={<Download report={report} params={{ format: "csv", table: "moves" }} text="CSV" quiet />}
     >
       <Table
         id="moves"

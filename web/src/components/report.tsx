@@ -2,7 +2,7 @@
 import type { ComponentChildren } from "preact";
 import { useMemo } from "preact/hooks";
 import { Client, type Labels, type Load, useLoad, useSession } from "../lib/api";
-import { type Unit, format, formatDate, formatTimeWithoutZone } from "../lib/format";
+import { type Unit, fileName, format, formatDate, formatMonth, formatTimeWithoutZone } from "../lib/format";
 import { tableLink } from "../lib/links";
 import { trueLast } from "../lib/math";
 import { around, during, links, states } from "../lib/model";
@@ -55,6 +55,7 @@ export interface Report {
   asOf: string;
   timezone: string;
   team?: string;
+  month?: string;
   currency: string;
   estimate?: boolean;
   prices?: string;
@@ -65,6 +66,8 @@ export interface Report {
   forecasts: Forecast[];
   purchase?: { date: string; summary: string };
   notes: string[];
+  /** The currentRange with which useReport has asked for it. */
+  askedRange: string;
 }
 
 const ranges = {
@@ -81,6 +84,14 @@ const ranges = {
   "last-year": "Last year",
   custom: "Custom range",
 };
+
+/** Returns the names of the last two years of whole months, the latest first, by their value of range. */
+export function monthOptions() {
+  const now = new Date();
+  const monthsAgo = (n: number) => new Date(Date.UTC(now.getFullYear(), now.getMonth() - n)).toISOString().slice(0, 7);
+  const months = Array.from({ length: 24 }, (_, i) => monthsAgo(i + 1));
+  return Object.fromEntries(months.map((month) => [month, formatMonth(month)]));
+}
 
 /** These parameters of the page are the API's too, but its price is a list separated by commas. */
 const settings = ["range", "start", "end", "timezone", "period", "cluster", "price", "energy_price", "currency"];
@@ -103,10 +114,14 @@ export function reportPath({ purchase_price = "", ...more }: Params) {
   return `capacity?${params}`;
 }
 
+const currentRange = () => ["range", "start", "end", "timezone"].map((name) => param(name)).join();
+
 /** Loads the usual report, or one with more parameters. While it is not wanted, the load has no data. */
 export function useReport(more: Params = { limit: 1000 }, isWanted = true) {
   const path = isWanted && reportPath(more);
-  return useLoad(async (api) => (path ? api.get<Report>(path) : undefined), [path]) as Load<Report>;
+  const askedRange = currentRange();
+  const load = async (api: Client) => (path ? { ...(await api.get<Report>(path)), askedRange } : undefined);
+  return useLoad(load, [path, askedRange]) as Load<Report>;
 }
 
 /** Returns the local midnight of a date or timestamp in the report's zone, so that it is shown as the same date. */
@@ -156,7 +171,12 @@ export function ReportControls({ report, only }: { report?: Report; only?: "rang
   };
   const range = (
     <>
-      <Select label="Time range" options={ranges} value={custom ? "custom" : param("range")} onChange={setRange} />
+      <Select
+        label="Time range"
+        options={{ ...ranges, ...monthOptions() }}
+        value={custom ? "custom" : param("range")}
+        onChange={setRange}
+      />
       {custom && days}
     </>
   );
@@ -190,8 +210,8 @@ export function ReportControls({ report, only }: { report?: Report; only?: "rang
       <button aria-pressed={!!param("promql")} onClick={() => setParams({ promql: param("promql") ? "" : 1 })}>
         <Icon name="code" /> PromQL
       </button>
-      <Download file="capacity.html" params={{ format: "html" }} text="Report" />
-      <Download file="focus.csv" params={{ format: "csv", table: "focus" }} text="FOCUS" />
+      <Download report={report} params={{ format: "html" }} text="Report" />
+      <Download report={report} params={{ format: "csv", table: "focus" }} text="FOCUS" />
     </>
   );
 }
@@ -209,9 +229,38 @@ export function describePeriod({ start, end, timezone, estimate, prices, provisi
   return days + provisional + (estimate ? " · Estimate" : "") + (prices ? ` · ${prices}` : "");
 }
 
-export function Download({ params, file, ...button }: { file: string; params: Params; text: string; quiet?: boolean }) {
-  const content = async () => (await new Client().send(`api/v1/${reportPath(params)}`)).blob();
-  return <DownloadButton {...button} file={param("price") ? `estimate-${file}` : file} content={content} />;
+/** Names the days of a report, or its month once that is over. */
+function periodName({ month, start, end, asOf }: Report) {
+  const isOver = parseTime(end) <= parseTime(asOf);
+  return month && isOver ? month : `${start.slice(0, 10)}-to-${lastDayBefore(end)}`;
+}
+
+interface DownloadProps {
+  /** The report on show. It resolves a range such as last-month for the file's name. */
+  report?: Report;
+  params: Params;
+  text: string;
+  quiet?: boolean;
+}
+
+/** Saves a report under a name such as teams_2026-11_team-robotics.csv. */
+export function Download({ report, params, ...button }: DownloadProps) {
+  const restricted = useSession().matchers.length > 0;
+  const path = reportPath(params);
+  const asked = new URLSearchParams(path.slice(path.indexOf("?")));
+  const filters = ["team", "department", "cluster"].filter((name) => asked.has(name));
+  const nameOf = (shown: Report) =>
+    fileName(
+      asked.has("price") ? "estimate" : "",
+      asked.get("table") ?? "capacity",
+      periodName(shown),
+      ...filters.map((name) => `${name}-${asked.get(name)}`),
+      restricted ? "restricted" : "",
+    );
+  // An outdated report would give the file the wrong period.
+  const file = report?.askedRange === currentRange() ? `${nameOf(report)}.${params.format}` : "";
+  const content = async () => (await new Client().send(`api/v1/${path}`)).blob();
+  return <DownloadButton {...button} file={file} content={content} />;
 }
 
 const units: Record<string, Unit> = { ratio: "ratio", kWh: "kWh", currency: "money" };
@@ -221,6 +270,7 @@ const unitOf = (m: Measure) => unitsByID[m.id!] ?? units[m.unit!] ?? "number";
 /** Most reports have no rows for these tables, or none that a team may see. */
 const HIDDEN_IF_EMPTY = [
   "corrections",
+  "correction-totals",
   "oversized",
   "tokens",
   "unexplained",
@@ -301,6 +351,7 @@ export function targetsOf(report: Report): Record<string, (labels: Labels) => st
     month: (l) =>
       href(report.team ? "team" : "capacity", {
         team: report.team,
+        tab: report.team ? "" : "billing",
         ...sameReport(),
         range: l.month,
         start: "",
@@ -406,7 +457,7 @@ export function TableCard({ id, report, period, only, filter, overrides }: Table
       const link = (row: Row) => (id === "failures" ? links.failure(labelsOf(row).id) : undefined);
       return { ...column, caption: report.timezone, render, link };
     }
-    if (id === "corrections" && c.id === "cause") return { ...column, wrap: true };
+    if (id.startsWith("correction") && c.id === "cause") return { ...column, wrap: true };
     const link = (row: Row) => targets[c.id]?.(labelsOf(row));
     if (c.id === "workload") return { ...column, link, render: (row) => jobName(labelsOf(row)) };
     if (!c.unit) return { ...column, link };
@@ -435,7 +486,7 @@ export function TableCard({ id, report, period, only, filter, overrides }: Table
           {hasField && (
             <Field label="Filter rows" placeholder="Filter" value={param(searchParam)} onChange={setSearch} />
           )}
-          <Download file={`${id}.csv`} params={{ ...period, format: "csv", table: id }} text="CSV" quiet />
+          <Download report={report} params={{ ...period, format: "csv", table: id }} text="CSV" quiet />
         </>
       }
     >

@@ -125,7 +125,7 @@ function shellWord(text: string) {
 export const isDeclared = ({ reasons }: Failure, record: Period) =>
   reasons.some(({ labels }) => labels.source === "operator" && labels.reason === record.labels.cause);
 
-function command(name: string, flags: Record<string, string | undefined>) {
+export function command(name: string, flags: Record<string, string | undefined>) {
   const words = Object.entries(flags).flatMap(([flag, value]) => (value ? `--${flag}=${shellWord(value)}` : []));
   return [name, ...words].join(" ");
 }

@@ -73,6 +73,9 @@ export const dateFormat = (options: Intl.DateTimeFormatOptions) => {
 };
 
 export const formatDate = dateFormat({ dateStyle: "medium" });
+const monthFormat = dateFormat({ month: "long", year: "numeric", timeZone: "UTC" });
+/** Formats a month such as 2026-11. */
+export const formatMonth = (month: string) => monthFormat(Date.parse(month) / 1000);
 export const formatTimeWithoutZone = dateFormat({ dateStyle: "medium", timeStyle: "short" });
 
 const zoneFormat = new Intl.DateTimeFormat("en-US", { timeZoneName: "short" });
@@ -100,3 +103,9 @@ export function formatSpan(start: number, end?: number, startPrefix = "") {
 
 /** Orders text with numbers as people do: node-2 before node-10. */
 export const compareText = new Intl.Collator("en", { numeric: true }).compare;
+
+/** Joins words and label values into a file name without an extension, which is safe whatever they contain. */
+export function fileName(...parts: string[]) {
+  const wordsOf = (part: string) => part.slice(0, 72).match(/[\p{L}\p{M}\p{N}]+/gu);
+  return parts.flatMap((part) => wordsOf(part)?.join("-") ?? []).join("_");
+}

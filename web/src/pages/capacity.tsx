@@ -1,5 +1,6 @@
 import type { VNode } from "preact";
 import { useMemo } from "preact/hooks";
+import { Corrections, MonthlyBill } from "../components/bill";
 import { BUDGETS, Budgets } from "../components/budgets";
 import { Chart, type Line } from "../components/chart";
 import { FilterChips, Segmented } from "../components/controls";
@@ -98,7 +99,7 @@ function ReportView({ report }: { report: Report }) {
   const young = report.forecasts.length > 1 && report.forecasts.every((f) => f.history.length < 2);
   const forecasts = young ? [{ ...report.forecasts[0], subject: "" }] : report.forecasts;
   const cards = (...ids: string[]) => ids.map((id) => <TableCard key={id} id={id} report={report} />);
-  const unattributed = report.summary.filter((f) => f.id === "unattributedCost" && f.value !== 0).map((f) => f.id);
+  const unattributed = report.summary.filter((f) => f.id === "unattributedCost" && f.value).map((f) => f.id);
   const efficiency = efficiencyOf(report).filter((id) => id !== "peakMemory");
   const views: Record<string, VNode> = {
     overview: (
@@ -131,12 +132,15 @@ function ReportView({ report }: { report: Report }) {
       <Departments report={report} />
     ) : (
       <>
+        <MonthlyBill report={report} />
         <Figures
           report={report}
           ids={["totalCost", "teamCost", ...unattributed, "operatorCost", "wasteCost", "energyCost"]}
         />
         <Departments report={report} />
-        {cards("teams", "months", "corrections", "reconciliation")}
+        {cards("teams", "months")}
+        <Corrections report={report} />
+        {cards("reconciliation")}
         <VerdictList />
       </>
     ),

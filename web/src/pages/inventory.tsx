@@ -5,7 +5,7 @@ import { columns } from "../components/panels";
 import { Table, orderOf } from "../components/table";
 import { Client, type Labels, type Sample, matchingWords, selector, useLoad, useSession } from "../lib/api";
 import { csvCell } from "../lib/csv";
-import { compareText, format, plural } from "../lib/format";
+import { compareText, fileName, format, isoTime, plural } from "../lib/format";
 import { FAULT, compareLocations } from "../lib/model";
 import { total } from "../lib/overview";
 import { DAY, setWindow, useWindow } from "../lib/time";
@@ -52,6 +52,11 @@ async function loadInventory(api: Client, gpus: string, time: number, wantsAll: 
   return { groups, faultsOf, some };
 }
 
+function nameOfCSV(time: number) {
+  const filters = [...FILTERS, "q"].filter((name) => param(name)).map((name) => `${name}-${param(name)}`);
+  return `${fileName("inventory", isoTime(time).slice(0, 10), ...filters)}.csv`;
+}
+
 async function exportCSV(gpus: string, time: number) {
   const api = new Client();
   const rows = await api.query(withHealth(gpus), time);
@@ -80,7 +85,7 @@ export function InventoryPage() {
         <FilterChips names={FILTERS} />
         <Search label="Filter" placeholder="Node, serial number or driver" />
         <TimePicker window={window} onChange={setWindow} instant />
-        <DownloadButton file="inventory.csv" text="CSV" content={() => exportCSV(gpus, window.end)} />
+        <DownloadButton file={nameOfCSV(window.end)} text="CSV" content={() => exportCSV(gpus, window.end)} />
       </PageHeader>
       <Loaded load={load} what="the inventory">
         {({ groups, faultsOf, some }) => (

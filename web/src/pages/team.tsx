@@ -1,4 +1,5 @@
 import { FiringNow } from "../components/alerts";
+import { Corrections } from "../components/bill";
 import { TeamBudget } from "../components/budgets";
 import { Loaded, Notice, PageHeader } from "../components/layout";
 import { DepartmentCard, QuotaCard, hasQuotas } from "../components/organization";
@@ -63,7 +64,7 @@ function Team({ team }: { team: string }) {
             <TableCard id="oversized" report={report} />
             <TableCard id="users" report={report} />
             <TableCard id="months" report={report} />
-            <TableCard id="corrections" report={report} />
+            <Corrections report={report} />
             <PeriodChart table={tableOf(report, "periods")} wide />
             <TableCard id="failures" report={report} />
           </>
