@@ -99,6 +99,15 @@ for (const route of routes()) {
   });
 }
 
+uiTest("the lists of the query page", { path: pathOf("graph") }, async (page) => {
+  await page.getByRole("textbox", { name: "Expression" }).press("Enter");
+  for (const list of ["History", "Metrics"]) {
+    await button(page, list).press("Enter");
+    await card(page, list).locator(".pick").first().waitFor();
+    assert.deepEqual(await audit(page, `graph ${list}`), []);
+  }
+});
+
 uiTest("the sign-in form", { token: "", statuses: [401] }, async (page) => {
   assert.deepEqual(await audit(page, "sign-in"), []);
 });
