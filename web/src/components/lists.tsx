@@ -11,12 +11,16 @@ export function Pager({ name, size, total, noun }: { name: string; size: number;
   if (!offset && total <= size) return null;
   const pages = Math.max(1, Math.ceil(total / size));
   const previous = Math.max(0, Math.min(offset - size, (pages - 1) * size));
+  const turnTo = (first: number) => (event: Event) => {
+    setParams({ [name]: first || undefined });
+    (event.target as Element).closest(".card")?.scrollIntoView(); // A page is read from its top.
+  };
   return (
     <div class="controls">
-      <button disabled={!offset} onClick={() => setParams({ [name]: previous || undefined })}>
+      <button disabled={!offset} onClick={turnTo(previous)}>
         Previous
       </button>
-      <button disabled={offset + size >= total} onClick={() => setParams({ [name]: offset + size })}>
+      <button disabled={offset + size >= total} onClick={turnTo(offset + size)}>
         Next
       </button>
       <span class="muted">
