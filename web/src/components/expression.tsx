@@ -3,9 +3,11 @@ import type { ComponentChildren } from "preact";
 import { useLayoutEffect, useRef, useState } from "preact/hooks";
 import { onDemand, useLoad, useSession } from "../lib/api";
 import { queryHistory } from "../lib/queryhistory";
+import { param } from "../lib/url";
 import type { Editor } from "./editor";
 import { Empty, Loaded } from "./layout";
 import { MetricBrowser } from "./metrics";
+import { impliedTenant } from "./tenant";
 
 const examples = {
   "GPUs by model": "count by (model) (varve:gpu_info)",
@@ -26,7 +28,8 @@ interface Props {
 
 export function ExpressionInput(props: Props) {
   const { expr } = props;
-  const history = queryHistory(useSession());
+  const session = useSession();
+  const history = queryHistory(session.credential, param("tenant") || impliedTenant(session));
   const [list, setList] = useState<"History" | "Metrics">();
   const host = useRef<HTMLDivElement>(null);
   const editor = useRef<Editor>(undefined);

@@ -1,12 +1,10 @@
 // The queries that were last run in this browser, the newest first.
-import type { Session } from "./api";
-import { baseURL, param } from "./url";
+import { baseURL } from "./url";
 
 const MAX_QUERIES = 50;
 
 /** A query can name jobs and people, so each credential has its own history in each tenant. */
-export function queryHistory({ credential, defaultTenant, tenants }: Session) {
-  const tenant = param("tenant") || defaultTenant || tenants[0];
+export function queryHistory(credential: string, tenant: string) {
   const key = `varve.queries:${JSON.stringify([baseURL(), credential, tenant])}`;
   const list = (): string[] => JSON.parse(localStorage.getItem(key) ?? "[]");
   const add = (query: string) =>
