@@ -24,7 +24,8 @@ type DownMember struct {
 // Health reports what this member knows to be down. It calls no other member, so an outage cannot delay it.
 func (c *Cluster) Health() Health {
 	status := c.status(c.Ready)
-	health := Health{LacksQuorum: status.Slots.Unavailable > 0}
+	// A member that is still joining may not know the ingesters yet.
+	health := Health{LacksQuorum: c.isActive() && status.Slots.Unavailable > 0}
 	for _, m := range status.Members {
 		if isDown := m.Error != "" || (!m.Alive && !m.forgotten); isDown {
 			reason := cmp.Or(m.Error, "unreachable since "+m.Since.Format(time.RFC3339))
@@ -37,6 +38,9 @@ func (c *Cluster) Health() Health {
 // IngestionCompleteSince returns the time before which IngestionStatus may lack some writes. A distributor keeps its
 // counts in memory, so that is when the last one started or became unreachable.
 func (c *Cluster) IngestionCompleteSince() (since time.Time) {
+	if !c.isActive() { // Gossip may not have started.
+		return since
+	}
 	for _, m := range c.members(func(m gossip.Member) bool { return m.Roles.Has(gossip.Distributor) }) {
 		reset := m.Started
 		if !m.Alive {

@@ -8,6 +8,7 @@ import (
 
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/cluster/state"
+	"github.com/varvedb/varve/pkg/slots"
 )
 
 func TestHealthListsWhatIsDown(t *testing.T) {
@@ -27,6 +28,7 @@ func TestHealthListsWhatIsDown(t *testing.T) {
 			ingesterMember("healthy", true, gossip.Active, since),
 			querier,
 		}},
+		Owners:   slots.Assign(nil, 3),
 		Replicas: []state.Replica{{Name: "dead", Suspect: true}, {Name: "full"}, {Name: "healthy"}},
 	}))
 	require.Equal(t, []DownMember{
