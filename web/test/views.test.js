@@ -43,6 +43,7 @@ before(async () => {
   const flags = [
     "--auth.credentials-file=credentials.yaml",
     `--alertmanager.url=${alertmanager.url}`,
+    "--limits.min-rule-interval=1s",
     "--rules.poll-interval=1s",
     "--rules.evaluation-interval=15s",
     "--rules.query-offset=0s",
