@@ -103,7 +103,7 @@ before(async () => {
     [
       "--auth.credentials-file=credentials.yaml",
       "--capacity.price=H100=6",
-      "--ingester.out-of-order-time-window=40d",
+      "--ingester.out-of-order-time-window=35d",
       "--rules.poll-interval=1s",
       "--rules.evaluation-interval=15s",
       "--rules.query-offset=0s",
