@@ -289,7 +289,7 @@ async function save(page, format) {
   return { name: file.suggestedFilename(), text: readFileSync(await file.path(), "utf8") };
 }
 
-const stamp = (seconds) => iso(seconds).replace(/[-:]|\.000/g, "");
+const stamp = (seconds) => iso(seconds).replace(".000", "").replaceAll(":", "-");
 const withClipboard = { permissions: ["clipboard-read"] };
 
 uiTest("a result is copied or saved", { path: query("cell", { tab: "table" }), ...withClipboard }, async (page) => {
@@ -298,7 +298,7 @@ uiTest("a result is copied or saved", { path: query("cell", { tab: "table" }), .
     ['"cell"', `"'=HYPERLINK(""a,b"")"`, iso(END), "-1.5"],
   ];
   const joined = (separator) => table.map((cells) => `${cells.join(separator)}\n`).join("");
-  assert.deepEqual(await save(page, "CSV"), { name: `query-cell_${stamp(END)}.csv`, text: joined(",") });
+  assert.deepEqual(await save(page, "CSV"), { name: `query_cell_${stamp(END)}.csv`, text: joined(",") });
   await button(page, "Copy").press("Enter");
   await button(page, "Copied").waitFor();
   assert.equal(await page.evaluate(() => navigator.clipboard.readText()), joined("\t"));
@@ -308,7 +308,7 @@ uiTest("a result is copied or saved", { path: query("cell", { tab: "table" }), .
   await editor(page).pressSequentially("2*");
   const times = [END - 77, END - 17];
   assert.deepEqual(await save(page, "CSV"), {
-    name: `query-a-0_${times.map(stamp).join("_")}.csv`,
+    name: `query_a-0_${times.map(stamp).join("_")}.csv`,
     text: `"Time","Value"\n${times.map((t) => `${iso(t)},"'+Inf"\n`).join("")}`,
   });
   assert.deepEqual(JSON.parse((await save(page, "JSON")).text), {

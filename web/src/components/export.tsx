@@ -2,7 +2,7 @@
 import { useState } from "preact/hooks";
 import { csvCell } from "../lib/csv";
 import { type Answer, isFiniteText, samplesOf } from "../lib/evaluate";
-import { isoTime } from "../lib/format";
+import { fileName, isoTime } from "../lib/format";
 import { labelNames } from "../lib/series";
 import { DownloadButton } from "./controls";
 
@@ -20,11 +20,10 @@ function toTable({ series }: Answer, separator: string) {
   return [[...names, "Time", "Value"].map(csvCell), ...rows].map((cells) => `${cells.join(separator)}\n`).join("");
 }
 
-/** Returns a name such as query-sum-up_20270108T090000Z_20270108T100000Z. */
-function fileName({ request, isTruncated }: Answer) {
-  const words = ["query", ...(request.query.match(/\w+/g) ?? [])].join("-").slice(0, 80);
+/** Returns a name such as query_sum-up_2027-01-08T09-00-00Z_2027-01-08T10-00-00Z. */
+function nameOf({ request, isTruncated }: Answer) {
   const times = "time" in request ? [request.time] : [request.start, request.end];
-  return [words, ...times.map((t) => isoTime(t).replace(/[-:]/g, ""))].join("_") + (isTruncated ? "_truncated" : "");
+  return fileName("query", request.query, ...times.map(isoTime), ...(isTruncated ? ["truncated"] : []));
 }
 
 /** Reports whether it has succeeded. navigator.clipboard exists only with HTTPS. */
@@ -41,7 +40,7 @@ function copyText(text: string) {
 
 export function Export({ answer }: { answer: Answer }) {
   const [outcome, setOutcome] = useState("");
-  const name = fileName(answer);
+  const name = nameOf(answer);
   const json = () => JSON.stringify({ ...answer.request, ...answer.response });
   // A spreadsheet splits pasted text at tabs.
   const copy = () => setOutcome(copyText(toTable(answer, "\t")) ? "Copied" : "Could not copy");
