@@ -230,7 +230,7 @@ uiTest("a tooltip has seconds", { path: query("a", { step_input: "1m" }) }, asyn
   await shows(page.getByRole("tooltip"), /\d\d:\d\d:1[678] GMT/);
 });
 
-/** Moves fingers over the chart. Each stroke goes between two fractions of its width, and all go down by some pixels. */
+/** Moves fingers over the chart. A stroke goes between two fractions of its width, and down by some pixels. */
 async function touch(page, strokes, down = 0) {
   await settled(page);
   const plot = page.locator(".u-over");
