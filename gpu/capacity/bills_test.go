@@ -91,6 +91,16 @@ func TestProvisionalMonthIsWaitedFor(t *testing.T) {
 	require.Contains(t, got.Reason, "is being computed")
 }
 
+func TestRestrictedCredentialReloadsNoFile(t *testing.T) {
+	c := newCompanyWithMove(t)
+	reloads := 0
+	c.server.opts.Reload = func() error { reloads++; return nil }
+	c.readiness("2026-03", ofTeam("bees"))
+	require.Zero(t, reloads)
+	c.readiness("2026-03")
+	require.Equal(t, 1, reloads)
+}
+
 func TestReadinessNeedsAMonth(t *testing.T) {
 	c := newCompanyWithMove(t)
 	for month, want := range map[string]string{

@@ -155,10 +155,12 @@ func (h *Handler) serveMonth(r *http.Request) (any, error) {
 		return nil, err
 	}
 	// Closing fixes the prices and departments in the statement, so they must be current. Reopening stores neither, and
-	// ignores the error.
-	obstacle := h.opts.Reload()
-	if obstacle != nil {
-		obstacle = series.Errorf(series.Invalid, "cannot close %s: %w", month, obstacle)
+	// ignores the error. A restricted credential gets no checks, so it has no reason to reload the server's files.
+	var obstacle error
+	if skipsChecks := r.URL.Path == ClosingPath && tenant.RestrictionFromContext(ctx).Selector != ""; !skipsChecks {
+		if err := h.opts.Reload(); err != nil {
+			obstacle = series.Errorf(series.Invalid, "cannot close %s: %w", month, err)
+		}
 	}
 
 	req, err := h.newRequest(ctx, url.Values{"range": {month}})

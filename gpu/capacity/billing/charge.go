@@ -236,8 +236,8 @@ func (bk *Book) addCorrections(d *Charges, b bill, currency string, days []bille
 }
 
 // readClosedUse returns what the ledger has now for the days whose charges come from statements. If a day has lost
-// data, what has been billed for the day stands in. Any other difference is a correction that no statement has yet, which
-// it adds to d.Later unless the range bills it.
+// data, what has been billed for the day stands in. Any other difference is a correction that no statement has yet,
+// which it adds to d.Later unless the range bills it.
 func (bk *Book) readClosedUse(ctx context.Context, query rules.QueryFunc, d *Charges) (used tally.Amounts, _ error) {
 	reader := bk.newLineReader(tenant.RestrictionFromContext(ctx).Matchers)
 	billed := billedSoFar(bk.statements)
