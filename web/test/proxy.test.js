@@ -147,7 +147,7 @@ async function runQuery(page, query) {
 
 for (const [name, { title, skip, credential }] of Object.entries(setups)) {
   describe(title, { skip }, () => {
-    const path = "gpu?tenant=fleet&uuid=u1&range=6h";
+    const path = "gpu?uuid=u1&range=6h&tenant=fleet";
     proxyTest(name, "from a deep link to other pages, a download and the editor", { path }, async (page) => {
       await shows(page.locator(".page-header"), "H100");
       assert.equal(page.url(), `${baseOf(name)}/${path}`);
@@ -174,10 +174,10 @@ for (const [name, { title, skip, credential }] of Object.entries(setups)) {
 }
 
 describe("other ways in", { skip: withoutNginx }, () => {
-  const withoutSlash = { path: "../varve?tenant=fleet&range=6h", elsewhere: [baseOf("plain")] };
+  const withoutSlash = { path: "../varve?range=6h&tenant=fleet", elsewhere: [baseOf("plain")] };
   proxyTest("plain", "the prefix without its final slash", withoutSlash, async (page) => {
     await shows(tile(page, "GPUs"), /^1$/);
-    assert.equal(page.url(), `${baseOf("plain")}/?tenant=fleet&range=6h`);
+    assert.equal(page.url(), `${baseOf("plain")}/?range=6h&tenant=fleet`);
   });
 
   const unlisted = { ...presenting(stranger, origins.certificate), statuses: [401] };
