@@ -12,6 +12,13 @@ function layoutFaults() {
   for (const box of document.querySelectorAll("dialog, .card, .tile .value, .tile .detail")) {
     if (overflows(box)) faults.push(`overflows: ${box.textContent.slice(0, 40)}`);
   }
+  for (const input of document.querySelectorAll("input[type^=date]")) {
+    // A date that is cut short cannot be scrolled, and may lose its "PM".
+    const unconstrained = input.parentElement.appendChild(input.cloneNode());
+    Object.assign(unconstrained.style, { position: "fixed", maxWidth: "none" });
+    if (input.offsetWidth < unconstrained.offsetWidth - 1) faults.push(`squeezed: ${input.ariaLabel}`);
+    unconstrained.remove();
+  }
   for (const cell of document.querySelectorAll("td.number:not(.none)")) {
     const frame = cell.closest(".table");
     if (!frame.checkVisibility()) continue;

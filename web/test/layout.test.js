@@ -108,6 +108,35 @@ uiTest("the lists of the query page", { path: pathOf("graph") }, async (page) =>
   }
 });
 
+uiTest("the audit finds planted faults", { path: pathOf("inventory") }, async (page) => {
+  await settled(page);
+  await page.evaluate(() => {
+    const plant = (tag, textContent, style, properties) => {
+      const element = Object.assign(document.createElement(tag), { textContent, ...properties });
+      Object.assign(element.style, style);
+      document.body.append(element);
+    };
+    plant("div", "wide", { width: "500px", cursor: "pointer" });
+    plant("button", "ringless", { outline: "none" });
+    plant("button", "trap", {}, { onkeydown: (event) => event.preventDefault() });
+    plant("button", "beyond");
+    document.querySelector("td.number").style.display = "none";
+    document.querySelector("input[type^=date]").style.maxWidth = "100px";
+  });
+  const faults = await audit(page, "planted");
+  for (const fault of [
+    "the page scrolls sideways",
+    "hidden or clipped: GPUs",
+    "squeezed: End time",
+    "needs a pointer: <div> wide",
+    "does not show its focus: <button> ringless",
+    "traps the focus: <button> trap",
+    "not reached by Tab: <button> beyond",
+  ]) {
+    assert.ok(faults.includes(`planted at 390: ${fault}`), `${fault} is not among ${faults}`);
+  }
+});
+
 uiTest("the sign-in form", { token: "", statuses: [401] }, async (page) => {
   assert.deepEqual(await audit(page, "sign-in"), []);
 });

@@ -192,9 +192,11 @@ export function TimePicker(props: { window: Window; onChange: SetWindow; instant
         />
       )}
       <div class="joined">
-        <IconButton icon="left" label="Earlier" onClick={() => moveTo(end - range / 2)} />
         <Field label="End time" type="datetime-local" value={localInput(end)} onChange={(t) => moveTo(parseTime(t))} />
         <span class="zone">{zoneName(end)}</span>
+      </div>
+      <div class="joined">
+        <IconButton icon="left" label="Earlier" onClick={() => moveTo(end - range / 2)} />
         <IconButton icon="right" label="Later" onClick={() => moveTo(end + range / 2)} />
         <button type="button" aria-pressed={live} onClick={() => moveTo(Infinity)}>
           Now
