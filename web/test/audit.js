@@ -76,8 +76,8 @@ function startWalk() {
     isDone: () => controls.every((c) => !c.isConnected || (reached.has(c) && left.has(c))),
     finish() {
       removeEventListener("keydown", onKeyDown, true);
-      document.activeElement.blur();
       const faults = controls.filter(faultOf).map((c) => `${faultOf(c)}: ${name(c)}`);
+      document.activeElement.blur();
       return [...faults, ...pointerOnly.map((e) => `needs a pointer: ${name(e)}`)];
     },
   };
