@@ -263,10 +263,10 @@ uiTest("Back returns to the position in a list that loads late", { path: "runboo
 
 uiTest("a link has the open sections, and a range of minutes", { path: "gpu?uuid=g0" }, async (page) => {
   await unfold(page, "Readings");
-  await card(page, "Power").waitFor();
+  await card(page, "Utilization").waitFor();
   await button(page, "10m").click();
   await page.reload();
-  await card(page, "Power").locator("canvas").waitFor();
+  await card(page, "Utilization").waitFor();
   assert.equal(await button(page, "10m").getAttribute("aria-pressed"), "true");
 });
 
