@@ -58,9 +58,10 @@ type recentWrites struct {
 }
 
 type recentRejections struct {
-	samples window
-	last    time.Time
-	example string
+	samples  window
+	requests window // Those that have failed as a whole.
+	last     time.Time
+	example  string
 }
 
 func newRecentWrites() *recentWrites {
@@ -74,19 +75,21 @@ func (w *recentWrites) add(now time.Time, res *series.AppendResult) {
 	w.accepted.add(now, res.Samples+res.Histograms)
 	example := res.Rejected.First
 	res.Rejected.Each(func(reason series.Reason, n int) {
-		w.reject(now, reason, n, example)
+		w.reject(now, reason, n, 0, example)
 		example = "" // A request has a message only for its first reason.
 	})
 }
 
-// reject counts rejected samples. An empty example keeps the reason's previous one. The caller must hold w.mu.
-func (w *recentWrites) reject(now time.Time, reason series.Reason, samples int, example string) {
+// reject counts rejected samples and whole requests. An empty example keeps the reason's previous one. The caller must
+// hold w.mu.
+func (w *recentWrites) reject(now time.Time, reason series.Reason, samples, requests int, example string) {
 	r := w.rejected[reason]
 	if r == nil || now.Sub(r.last) >= rejectionExpiry {
-		r = &recentRejections{samples: window{length: rejectionExpiry}}
+		r = &recentRejections{samples: window{length: rejectionExpiry}, requests: window{length: rejectionExpiry}}
 		w.rejected[reason] = r
 	}
 	r.samples.add(now, samples)
+	r.requests.add(now, requests)
 	r.last = now
 	r.example = cmp.Or(example, r.example)
 }
@@ -123,7 +126,7 @@ func (d *Distributor) recordRefusal(ctx context.Context, req *request, err error
 	example := fmt.Sprintf("%.1000s", err)
 	t.recent.mu.Lock()
 	defer t.recent.mu.Unlock()
-	t.recent.reject(d.now(), reason, req.received, example)
+	t.recent.reject(d.now(), reason, req.received, 1, example)
 }
 
 // IngestionStatus describes what this distributor has recently accepted and rejected from the tenant's senders.
@@ -146,6 +149,7 @@ func (d *Distributor) IngestionStatus(tenant string) *clusterpb.IngestionStatusR
 		status.Rejected = append(status.Rejected, &clusterpb.RejectedSamples{
 			Reason:       string(reason),
 			Samples:      r.samples.sum(now),
+			Requests:     r.requests.sum(now),
 			Example:      strings.ToValidUTF8(r.example, "\uFFFD"), // Protobuf refuses anything else.
 			LastRejected: r.last.UnixMilli(),
 		})

@@ -19,6 +19,7 @@ type RejectedSamples struct {
 	Reason       string `json:"reason"`
 	Samples      int64  `json:"samples"`
 	Example      string `json:"example"`
+	Requests     int64  `json:"requests"`     // Those that failed as a whole.
 	LastRejected int64  `json:"lastRejected"` // In Unix milliseconds.
 }
 
@@ -44,6 +45,7 @@ func SumIngestion(responses []*clusterpb.IngestionStatusResponse) Ingestion {
 		}
 		sum := &total.Rejected[len(total.Rejected)-1]
 		sum.Samples += r.Samples
+		sum.Requests += r.Requests
 		sum.LastRejected = r.LastRejected
 		sum.Example = cmp.Or(r.Example, sum.Example)
 	}

@@ -14,6 +14,7 @@ import (
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
+	"github.com/varvedb/varve/proto/clusterpb"
 )
 
 // tomorrow is an age for writeBefore that is too far in the future.
@@ -70,6 +71,25 @@ func TestIngestionStatusOfRefusedRequests(t *testing.T) {
 	require.Equal(t, map[string]int64{"request_rejected": 0, "unavailable": 2, "rate_limited": 0}, s.rejectedByReason())
 	// Only one write of two samples was stored, and the rate covers a minute.
 	require.InDelta(t, 2.0/60, s.IngestionStatus(tenant.Default).SamplesPerSecond, 1e-9)
+}
+
+func TestIngestionStatusCountsRateLimitedRequests(t *testing.T) {
+	s := newTestServer(t, func(c *Config) { c.Limits = rateLimit(0.0001, 1) })
+	s.writeBefore(remotewrite.Protocol1, "x", 1, 2, 1, tomorrow) // This uses up the burst, and fails only in part.
+	s.writeBefore(remotewrite.Protocol1, "x", 1, 0)
+	s.advance(40 * time.Minute)
+	s.writeBefore(remotewrite.Protocol1, "x", 1, 0)
+	requestsOfTwoDistributors := func() map[string]int64 {
+		status := s.IngestionStatus(tenant.Default)
+		counts := map[string]int64{}
+		for _, r := range SumIngestion([]*clusterpb.IngestionStatusResponse{status, status}).Rejected {
+			counts[r.Reason] = r.Requests
+		}
+		return counts
+	}
+	require.Equal(t, map[string]int64{"rate_limited": 4, "too_far_in_future": 0}, requestsOfTwoDistributors())
+	s.advance(40 * time.Minute)
+	require.Equal(t, map[string]int64{"rate_limited": 2}, requestsOfTwoDistributors())
 }
 
 func TestIngestionStatusOfDeletedTenant(t *testing.T) {

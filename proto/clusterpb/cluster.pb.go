@@ -1103,6 +1103,7 @@ type RejectedSamples struct {
 	Samples       int64                  `protobuf:"varint,2,opt,name=samples,proto3" json:"samples,omitempty"`
 	Example       string                 `protobuf:"bytes,3,opt,name=example,proto3" json:"example,omitempty"` // The latest error message, if any.
 	LastRejected  int64                  `protobuf:"varint,4,opt,name=last_rejected,json=lastRejected,proto3" json:"last_rejected,omitempty"`
+	Requests      int64                  `protobuf:"varint,5,opt,name=requests,proto3" json:"requests,omitempty"` // Those that failed as a whole. An older distributor does not count them.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1161,6 +1162,13 @@ func (x *RejectedSamples) GetExample() string {
 func (x *RejectedSamples) GetLastRejected() int64 {
 	if x != nil {
 		return x.LastRejected
+	}
+	return 0
+}
+
+func (x *RejectedSamples) GetRequests() int64 {
+	if x != nil {
+		return x.Requests
 	}
 	return 0
 }
@@ -1454,12 +1462,13 @@ const file_cluster_proto_rawDesc = "" +
 	"\n" +
 	"LostMetric\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
-	"\x06reason\x18\x02 \x01(\tR\x06reason\"\x82\x01\n" +
+	"\x06reason\x18\x02 \x01(\tR\x06reason\"\x9e\x01\n" +
 	"\x0fRejectedSamples\x12\x16\n" +
 	"\x06reason\x18\x01 \x01(\tR\x06reason\x12\x18\n" +
 	"\asamples\x18\x02 \x01(\x03R\asamples\x12\x18\n" +
 	"\aexample\x18\x03 \x01(\tR\aexample\x12#\n" +
-	"\rlast_rejected\x18\x04 \x01(\x03R\flastRejected\"0\n" +
+	"\rlast_rejected\x18\x04 \x01(\x03R\flastRejected\x12\x1a\n" +
+	"\brequests\x18\x05 \x01(\x03R\brequests\"0\n" +
 	"\x14ActiveQueriesRequest\x12\x18\n" +
 	"\atenants\x18\x01 \x01(\tR\atenants\"E\n" +
 	"\x15ActiveQueriesResponse\x12\x18\n" +

@@ -21,7 +21,7 @@ export interface IngestionStatus {
 interface Rejection {
   reason: string;
   samples: number;
-  requests?: number;
+  requests: number;
   example: string;
   lastRejected: number;
 }
@@ -69,7 +69,7 @@ export function Ingestion({ ingestion, ingestionCompleteSince = 0, ingestionErro
   const period = (name: string, length: number) =>
     `in the last ${name}${since > clock() - length ? `, incomplete before ${formatTime(since)}` : ""}`;
   const hour = period("hour", HOUR);
-  const total = (count: (r: Rejection) => number | undefined) => format(sum(ingestion.rejected.map(count)) || 0);
+  const total = (count: (r: Rejection) => number) => format(sum(ingestion.rejected.map(count)) || 0);
   return (
     <>
       {otlpRejections && (
