@@ -7,7 +7,7 @@ import (
 	"github.com/varvedb/varve/cluster/gossip"
 )
 
-// Health is the part of GET /cluster that any reader may see: what is wrong, without hosts, addresses or versions.
+// Health is the part of GET /cluster that says what is wrong. It has no addresses or versions.
 type Health struct {
 	Down []DownMember `json:"down,omitempty"`
 	// LacksQuorum is set if some series cannot be written, because too few of their ingesters accept writes.
@@ -16,7 +16,7 @@ type Health struct {
 
 // DownMember is a process that is unreachable, or an ingester that cannot do all of its work.
 type DownMember struct {
-	Name   string `json:"name"`
+	Name   string `json:"name,omitempty"`
 	Roles  string `json:"roles"`
 	Reason string `json:"reason"`
 }

@@ -61,7 +61,7 @@ func (s *server) tenantsWithData(ctx context.Context) []string {
 }
 
 // serveHealth reports what is down. It involves no tenant, so it also answers while this member cannot serve any.
-func (s *server) serveHealth(w http.ResponseWriter, _ *http.Request) {
+func (s *server) serveHealth(w http.ResponseWriter, r *http.Request) {
 	var health struct {
 		cluster.Health
 		NotReady   string   `json:"notReady,omitempty"`
@@ -70,11 +70,16 @@ func (s *server) serveHealth(w http.ResponseWriter, _ *http.Request) {
 	if s.cluster != nil {
 		health.Health = s.cluster.Health()
 	}
+	if isRestricted := len(auth.FromContext(r.Context()).Matchers) > 0; isRestricted {
+		for i := range health.Down {
+			health.Down[i].Name = "" // By default, it is the host's name.
+		}
+	}
 	if err := s.ready(); err != nil {
 		health.NotReady = err.Error()
 	}
-	for _, r := range s.lostRanges() {
-		health.LostRanges = append(health.LostRanges, r.String())
+	for _, lost := range s.lostRanges() {
+		health.LostRanges = append(health.LostRanges, lost.String())
 	}
 	httpapi.WriteData(w, health)
 }

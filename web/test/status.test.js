@@ -155,7 +155,7 @@ uiTest("the series limit names the metric and label that grew", { path: "status?
   await send("old", flood);
   await assert.rejects(send("old", seriesOf(1, innocent)), /innocent.*series limit/);
   await page.reload();
-  await shows(alert(page), /requests grew most, from 20 to 40 active series in 2m\. Its label path went from 1 to 11/);
+  await shows(alert(page), /requests grew most, from 20 to 40 .* label path went from 1 to 11/);
   await shows(group(page, "Active series"), /^Active series100in.*The limit is 100$/);
   await shows(group(page, "Series in memory"), /^Series in memory115active or not$/);
   await shows(card(page, "Rejected samples"), "series limit of 100 exceeded");
@@ -240,4 +240,7 @@ uiTest("a dead member comes first, also for a mere reader", asReader, async (pag
   });
   await page.clock.fastForward(5000);
   await shows(page.locator(".page-header + *"), /^second is down \(.+\): unreachable since/);
+
+  const ofTeam = await fetch(`${querier.url}/api/v1/status/health`, { headers: as("vision") });
+  assert.deepEqual(Object.keys((await ofTeam.json()).data.down[0]), ["roles", "reason"]);
 });

@@ -9,7 +9,7 @@ import { parseTime } from "../lib/time";
 
 /** See cmd/varve/status.go and cluster/health.go. */
 interface Health {
-  down?: { name: string; roles: string; reason: string }[];
+  down?: { name?: string; roles: string; reason: string }[];
   lacksQuorum?: boolean;
   notReady?: string;
   lostRanges?: string[];
@@ -21,8 +21,8 @@ export function Outages() {
   return (
     <>
       {error && <Notice tone="bad">The figures below may be outdated: {error.message}</Notice>}
-      {down.map(({ name, roles, reason }) => (
-        <Notice key={name} tone="bad">
+      {down.map(({ name = "A member", roles, reason }, i) => (
+        <Notice key={i} tone="bad">
           <b>{name} is down</b> ({roles}): {reason}
         </Notice>
       ))}
