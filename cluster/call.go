@@ -88,6 +88,9 @@ func (c *Cluster) RuleStates(ctx context.Context, tenant string) ([]*clusterpb.R
 
 // Tenants returns the tenants of all reachable ingesters, with duplicates. The error names the ingesters that failed.
 func (c *Cluster) Tenants(ctx context.Context) (names []string, err error) {
+	if !c.isActive() {
+		return nil, errJoining
+	}
 	responses, err := callAll(ctx, c, c.members(isLiveIngester), memberClient.Tenants, &clusterpb.Empty{})
 	for _, r := range responses {
 		names = append(names, r.Names...)
