@@ -1,6 +1,6 @@
 // The client of Varve's HTTP API.
 import { createContext } from "preact";
-import { useContext, useEffect, useState } from "preact/hooks";
+import { useContext, useEffect, useRef, useState } from "preact/hooks";
 import { partIn, wholeNumber } from "./search";
 import { DAY, HOUR, type Window, steps } from "./time";
 import { type Params, baseURL, param, search } from "./url";
@@ -235,7 +235,10 @@ export function useLoad<T>(load: (api: Client, preview: (data: T) => void) => Pr
     return () => controller.abort();
   }, [key]);
   const loading = state.key !== key;
-  const outdated = loading && state.data !== undefined && state.url !== url;
+  // A change of the URL that needs no new load, such as opening a section, leaves the result current.
+  const settledURL = useRef(url);
+  if (!loading) settledURL.current = url;
+  const outdated = loading && state.data !== undefined && state.url !== url && settledURL.current !== url;
   return { ...state, loading, outdated, retry: () => setAttempt((n) => n + 1) };
 }
 
