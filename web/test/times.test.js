@@ -166,6 +166,7 @@ uiTest("a blocked run has the same times at every range, and one start", inUTC, 
     const [tile] = await textsOf(page.getByRole("group", { name: "State" }));
     assert.ok(tile.includes(`${utc(5)} to ${utc(33)}`), `${range}: ${tile}`);
     assert.doesNotMatch(text, /AfterTheJob/, range);
+    assert.deepEqual(await occurrences(page, "XID 79"), [`since ${utc(27)} (32m so far)`], range);
   }
 });
 
@@ -185,6 +186,18 @@ uiTest("a long history says which of its days it has not read closely", inUTC, a
   await button(history, "From").click();
   await shows(history.locator("td[data-title=For]"), "spread over");
   assert.deepEqual(await lengths(), ["spread over 18m", "spread over 18m", "2m", "3m"]);
+});
+
+uiTest("a time is not given as unbroken if its minutes cannot be read", inUTC, async (page) => {
+  // This imitates expired raw samples, for which Varve widens the range of a minute to that of an aggregate.
+  await page.route("**/query_range", (route) => {
+    const params = new URLSearchParams(route.request().postData());
+    params.set("query", params.get("query").replaceAll("[60s]", "[1h]"));
+    return route.continue({ postData: String(params) });
+  });
+  await open(page, `${RUN}&range=30d`);
+  const [text] = await textsOf(page.locator("main"));
+  assert.match(text, new RegExp(`was blocked \\(.* to ${utc(33)}, possibly with breaks\\)`));
 });
 
 uiTest("another team's job is not found, or not yours", { path: RUN, token: "physics" }, async (page) => {
@@ -208,9 +221,11 @@ for (const timezoneId of ["UTC", "Asia/Kathmandu"]) {
         const where = `${path} at ${range}, with VARVE_SEED=${SEED}`;
         await open(page, `${path}&range=${range}`);
         await unfold(page, fold);
-        await page.locator(".fold[open] :is(table, .tiles)").first().waitFor();
+        await page.locator(".fold[open] :is(table, [aria-label='Cost in this range'])").first().waitFor();
         await settled(page);
-        const shown = await textsOf(page.locator("main :is(.subtitle, .notice, .occurrence, .tiles, tbody)"));
+        const shown = await textsOf(
+          page.locator("main :is(.subtitle, .notice:not([aria-label]), .occurrence, .tiles, tbody)"),
+        );
         assert.deepEqual(shown, expected.getOrInsert(path, shown), where);
         if (path !== GPU_PAGE) continue;
 

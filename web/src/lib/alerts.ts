@@ -49,13 +49,18 @@ export interface Episode extends Times {
   severity: Severity;
 }
 
+/** Records that have starts. */
+type Dated = Required<Records>;
+
 /** Returns the episodes of a window and of the present, the latest first. */
 export async function loadEpisodes(api: Client, labels: Matchers, window: Window) {
   const entries = LEDGER + selector(labels);
   const past = recordsOf(labels, overHours("max", entries, window));
-  const spans = loadSpans(api, past, window, labels.uuid || labels.node ? undefined : MAX_HOURS);
+  const maxHours = labels.uuid || labels.node ? undefined : MAX_HOURS;
+  const unfiltered = recordsOf(labels);
+  const spans = loadSpans(api, past, window, { maxHours, unfiltered });
   const own = spans.then((spans) => whileHeld(api, spans, entries, window));
-  return toEpisodes(api, own, recordsOf(labels, entries), window);
+  return toEpisodes(api, own, window, recordsOf(labels, entries), unfiltered);
 }
 
 /** Says when something was, as in "since 02:10 GMT" or "before 02:15 to 02:40 GMT". */
@@ -100,7 +105,8 @@ export async function loadFleetEpisodes(api: Client, typed: string[], window: Wi
       api.warnings.add(`Only the latest ${MAX_FLEET_ALERTS} alerts of each severity are listed. Filter to see others.`);
       records = extend(all, () => `and topk(${MAX_FLEET_ALERTS}, ${latest})`);
     }
-    return toEpisodes(api, loadSpans(api, records, window, MAX_HOURS), records, window);
+    const unfiltered = alertRecords(severity, (over) => firingAlerts(severity, over));
+    return toEpisodes(api, loadSpans(api, records, window, { maxHours: MAX_HOURS, unfiltered }), window, records);
   };
   // Each severity has its own limit, so that a flood of minor alerts cannot hide a critical one.
   const parts = await Promise.all(
@@ -112,29 +118,45 @@ export async function loadFleetEpisodes(api: Client, typed: string[], window: Wi
     .sort((a, b) => b.start - a.start);
 }
 
-/** Completes the spans of a window with what the records show at its end and at present. */
-async function toEpisodes(api: Client, past: Promise<Span[]>, records: Required<Records>, window: Window) {
+/**
+ * Completes the spans of a window with what the records show at its end and at present. others only says whether a span
+ * goes on, as the fault of a GPU does after its job has ended.
+ */
+async function toEpisodes(api: Client, past: Promise<Span[]>, window: Window, own: Dated, others?: Dated) {
   const now = window.live ? window.end : clock();
-  const starts = records.starts((series) => series);
+  const read = async (records: Dated | undefined, time: number) => {
+    const samples = records
+      ? await api.query(
+          records.starts((series) => series),
+          time,
+        )
+      : [];
+    return samples.filter((s) => s.value);
+  };
+  const readBoth = (time: number) => Promise.all([read(own, time), read(others, time)]);
   const [spans, shown, present = shown] = await Promise.all([
     past,
-    api.query(starts, window.end),
-    window.live ? undefined : api.query(starts, now),
+    readBoth(window.end),
+    window.live ? undefined : readBoth(now),
   ]);
 
-  // What only an instant query has found gets a span of its own.
   const bySeries = groupBy(spans, (span) => selector(span.labels));
-  const spanOf = ({ labels, value }: Sample, at: number) => {
-    const known = bySeries.get(selector(labels)) ?? [];
-    // An alert that has fired since 01:00 continues a span that the window cuts off at 02:00. One since 03:00 is new.
-    const found = known.findLast((s) => (isTime(value) ? isStartOf(s, value) : at <= s.last + LOOKBACK));
+  const known = (labels: Labels) => bySeries.get(selector(labels)) ?? [];
+  // An alert that has fired since 01:00 continues a span that the window cuts off at 02:00. One since 03:00 is new.
+  const find = ({ labels, value }: Sample, at: number) =>
+    known(labels).findLast((s) => (isTime(value) ? isStartOf(s, value) : at <= s.last + LOOKBACK));
+  // What only an instant query has found gets a span of its own.
+  const findOrAdd = ({ labels, value }: Sample, at: number) => {
+    const found = find({ labels, value }, at);
     const span = found ?? { labels, first: at, last: at };
-    if (!found) bySeries.set(selector(labels), [...known, span]);
+    if (!found) bySeries.set(selector(labels), [...known(labels), span]);
     if (isTime(value) && value <= span.first) span.start ??= value;
     return span;
   };
-  const ongoing = new Set(shown.filter((s) => s.value).map((s) => spanOf(s, window.end)));
-  const active = new Set(present.filter((s) => s.value).map((s) => spanOf(s, now)));
+  const lasting = ([own, others]: Sample[][], at: number) =>
+    new Set([...own.map((s) => findOrAdd(s, at)), ...others.map((s) => find(s, at))]);
+  const ongoing = lasting(shown, window.end);
+  const active = lasting(present, now);
 
   const episodes = [...bySeries.values()].flat().map((span) =>
     toEpisode(span.labels, {
@@ -162,28 +184,30 @@ function toEpisode(labels: Labels, times: Times): Episode {
 }
 
 /** match selects at least the alerts that firing returns. */
-const alertRecords = (match: string, firing: (over: Over) => string): Required<Records> => ({
+const alertRecords = (match: string, firing: (over: Over) => string): Dated => ({
   samples: (over) => `max without (alertstate) (${firing(over)})`,
   starts: (over) => withStart(match, firing(over), over),
 });
 
 /** Appends an operator and its right side to both expressions. */
-const extend = ({ samples, starts }: Required<Records>, rest: (over: Over) => string): Required<Records> => ({
+const extend = ({ samples, starts }: Dated, rest: (over: Over) => string): Dated => ({
   samples: (over) => `${samples(over)} ${rest(over)}`,
   starts: (over) => `${starts(over)} ${rest(over)}`,
 });
 
 /**
- * Returns the records of what concerns some GPUs, given their entries in the ledger. ALERTS exists only where the ruler
- * has run live, so this adds the faults, which the model also computes for imports.
+ * Returns the records of what concerns some GPUs, given their entries in the ledger, or else of all that is near them.
+ * ALERTS exists only where the ruler has run live, so this adds the faults, which the model also computes for imports.
  */
-function recordsOf(labels: Matchers, entries: string) {
+function recordsOf(labels: Matchers, entries?: string) {
   const { cluster, rack, node, uuid } = labels;
   const place = selector({ cluster, rack, node, uuid });
   const harmless = `varve:gpu_xid_timestamp_seconds${also(place, 'class!~"node|reset"')}`;
+  const ofEntries = entries ? `and on (uuid) ${entries}` : "";
   const ofGPUs = (series: string) =>
-    `or (max by (cluster, rack, node, gpu, uuid, reason, xid) (${series}) and on (uuid) ${entries})`;
-  const alerts = alertRecords(nearby(labels), (over) => alertsOf(labels, entries, over));
+    `or (max by (cluster, rack, node, gpu, uuid, reason, xid) (${series}) ${ofEntries})`;
+  const firing = (over: Over) => (entries ? alertsOf(labels, entries, over) : firingAlerts(nearby(labels), over));
+  const alerts = alertRecords(nearby(labels), firing);
   return extend(alerts, (over) => `${ofGPUs(over(FAULT + place))} ${ofGPUs(over(harmless))}`);
 }
 

@@ -43,9 +43,6 @@ export const LOOKBACK = 5 * MINUTE;
 /** The most days that are read again. This bounds the raw samples that a long range reads. */
 const MAX_CLOSE_DAYS = 31;
 
-/** The most values of a label by which a query is narrowed. More would only make the query long. */
-const MAX_VALUES = 16;
-
 export const isTime = (value?: number): value is number => value !== undefined && value > 1;
 
 /** Returns the window whose steps cover the time after from, up to to. Aggregates answer whole hours exactly. */
@@ -70,18 +67,26 @@ export async function loadExtents(api: Client, series: string, by: string, windo
   return firsts.map(({ labels, value }) => ({ labels, first: value, last: lastOf.get(selector(labels)) ?? value }));
 }
 
+interface Options {
+  /** The longest range that is first read by the hour. The API allows 11,000 steps, which suits only few series. */
+  maxHours?: number;
+  /** The records without any costly condition that selects among their series. Each day's closer read uses these. */
+  unfiltered?: Records;
+}
+
 /**
  * Returns the occurrences that have samples in a window, in each series the earliest first. Their times may reach up to
- * an hour beyond the window, or a day if it has more than maxHours. The API allows 11,000, which suits only few series.
+ * an hour beyond the window, or a day if it has more than maxHours.
  */
-export async function loadSpans(api: Client, records: Records, window: Window, maxHours = 10_500) {
+export async function loadSpans(api: Client, records: Records, window: Window, options: Options = {}) {
+  const { maxHours = 10_500, unfiltered = records } = options;
   const from = window.end - window.range;
   const coarse = await loadPieces(api, records, cover(from, window.end, window.range > maxHours * HOUR ? DAY : HOUR));
   const unclear = coarse.filter((piece) => piece.mayHaveBreaks).sort((a, b) => b.from - a.from);
   const closer = new Map<Piece, Piece[]>();
   for (const pieces of [...groupBy(unclear, (p) => Math.floor(p.from / DAY)).values()].slice(0, MAX_CLOSE_DAYS)) {
     const minutes = cover(min(pieces.map((p) => p.from)), max(pieces.map((p) => p.to)), MINUTE);
-    const found = groupBy(await loadPieces(api, records, minutes, commonLabels(pieces)), (p) => selector(p.labels));
+    const found = groupBy(await loadPieces(api, unfiltered, minutes, commonLabels(pieces)), (p) => selector(p.labels));
     for (const piece of pieces) {
       const within = found.get(selector(piece.labels))?.filter((p) => p.from >= piece.from && p.to <= piece.to);
       if (within?.length) closer.set(piece, within);
@@ -97,7 +102,7 @@ function commonLabels(pieces: Piece[]): Matchers {
   const common: Matchers = {};
   for (const name of Object.keys(pieces[0].labels)) {
     const values = [...new Set(pieces.map((p) => p.labels[name]))];
-    if (values.length <= MAX_VALUES && values.every(Boolean)) common[name] = values;
+    if (values.every(Boolean)) common[name] = values;
   }
   return common;
 }
@@ -129,7 +134,8 @@ async function loadPieces(api: Client, records: Records, window: Window, only: M
       const first = -negated;
       const last = ownLasts?.[i] ?? first;
       const isOneOccurrence = isTime(recorded) && recorded <= first;
-      const mayHaveBreaks = step > MINUTE && last > first && !isOneOccurrence;
+      // A minute's piece is longer than that if raw samples have expired, because its range is then widened.
+      const mayHaveBreaks = last - first > MINUTE && !isOneOccurrence;
       const start = isTime(recorded) && !mayHaveBreaks ? recorded : undefined;
       return { labels, first, last, start, mayHaveBreaks, from: times[i] - step, to: times[i] };
     });
