@@ -23,9 +23,11 @@ const slurmJob = (cluster, job_id, name, account, user) => [
   series("slurm_job_info", { cluster, job_id, name, account, user }, () => 1),
 ];
 
-/** The longer a trial runs, the less it wastes. */
-const trial = (i) =>
-  used({ ...gpu("bench", i), namespace: "sweeps", pod: `trial${i}` }, (m) => (m > 22 - i ? 95 : 0), [0, 3 + i]);
+/** The later trials cost more, but are not those that waste the most. */
+const trial = (i) => [
+  used({ ...gpu("bench", i), namespace: "sweeps", pod: `trial${i}` }, (m) => (m > 22 - i ? 95 : 0), [0, 3 + i]),
+  used(gpu("bench", i), () => 0, [3 + i, 39]),
+];
 
 const alert = (alertname, labels) =>
   series("ALERTS", { alertname, alertstate: "firing", severity: "warning", ...labels }, () => 1, [5, 10]);
@@ -38,7 +40,7 @@ const fleet = [
   slurmJob("west", 48230, "docking", "bio", "adam"),
   slurmJob("east", 555, "relax", "biophysics", "bob"),
   used({ ...gpu("stray", 0), hpc_job: 777 }), // Nothing says whose job it is.
-  Array.from({ length: 22 }, (_, i) => trial(i)),
+  Array.from({ length: 22 }, (_, i) => trial(i)).flat(),
   alert("PumpSlow", { rack: "r1", "pump.maker": "Acme Fluids" }),
   alert("PortFlapping", { node: "node-3", device: "mlx5_0" }),
 ].flat();
@@ -64,8 +66,13 @@ before(async () => {
   const headers = { Authorization: "Bearer admin" };
   await eventually(() => write(varve.url, fleet, headers));
   const find = (path, pattern) =>
-    eventually(async () => (await (await fetch(`${varve.url}/api/v1/${path}`, { headers })).text()).match(pattern)[0]);
-  await find(`query?query=${encodeURIComponent("sum_over_time(varve:ledger_recorded_seconds[1h]) > 1700")}`, /value/);
+    eventually(async () => {
+      const body = await (await fetch(`${varve.url}/api/v1/${path}`, { headers })).text();
+      assert.match(body, pattern);
+      return body.match(pattern)[0];
+    });
+  await find("gpu/runs?workload=trial21", /trial21/);
+  await find("query?query=varve:gpu_fault_timestamp_seconds", /node-7/);
   failureID = await find("capacity?table=failures", /\d{8}-\d{6}-[\da-f]{8}/);
 });
 after(() => Promise.all([browser?.close(), varve?.stop()]));
@@ -118,7 +125,8 @@ uiTest("the inventory is filtered by name and by health", { path: "inventory" },
 });
 
 uiTest("jobs are filtered in any case, and equal IDs show their clusters", { path: "jobs" }, async (page) => {
-  const jobs = async () => (await column(page, "Job")()).sort();
+  // A pod without an owner can have one run in the history, and another from the first live step.
+  const jobs = async () => [...new Set(await column(page, "Job")())].sort();
   for (const [label, text, expected] of [
     ["Job name or ID", "protein-finetune (48230)", ["protein-finetune (48230)"]],
     ["Job name or ID", "vision / train", ["train"]],
@@ -131,7 +139,7 @@ uiTest("jobs are filtered in any case, and equal IDs show their clusters", { pat
     await enter(page.getByLabel(label), text);
     await settlesAt(page, jobs, expected);
   }
-  assert.deepEqual((await column(page, "Cluster")()).sort(), ["east", "west"]);
+  assert.deepEqual(new Set(await column(page, "Cluster")()), new Set(["east", "west"]));
 });
 
 uiTest("an empty list names all that limits it", { path: "jobs?state=running", token: "bio" }, async (page) => {
