@@ -197,3 +197,14 @@ uiTest("workloads by cost are in the order of varve capacity, page by page", usa
   assert.equal(param(page, "offset.workloads"), null);
   await link(workloads, "trial0").waitFor();
 });
+
+uiTest("a later word counts even if the first matches too many series", {}, async (page) => {
+  // As in a large fleet, the server cuts off the series that match the first word.
+  await page.route("**/api/v1/series", (route) =>
+    route.continue({ postData: route.request().postData().replace("limit=500", "limit=1") }),
+  );
+  await type(page.getByRole("searchbox"), "east bob");
+  await page.waitForURL(() => param(page, "q") === "east bob");
+  await settled(page);
+  await link(card(page, "Found"), "east-bob").waitFor();
+});

@@ -9,11 +9,14 @@ import { RUN_INFO } from "../lib/owners";
 import { jobName } from "../lib/runs";
 import { hasWords, wholeNumber, wordsOf } from "../lib/search";
 import { DAY, HOUR, type Window, formatDuration } from "../lib/time";
-import { type Params, href, navigate, param, setParams } from "../lib/url";
+import { href, navigate, param, setParams } from "../lib/url";
 import { Card, Facts, Loaded } from "./layout";
 
 /** The most results of each kind. */
 const LIMIT = 12;
+
+/** The most series that are read for one kind. */
+const MAX_SERIES = 500;
 
 /** A shorter word would be part of many UUIDs and serial numbers by chance. */
 const MIN_ID_LENGTH = 5;
@@ -30,23 +33,28 @@ async function find(api: Client, words: string[], { range, end, live }: Window):
   const byWorkload = "cluster, team, workload";
   const lastSeen = (match: string) =>
     `topk by (cluster, workload) (1, max_over_time(${RUN_INFO}${match}[${formatDuration(range)}]))`;
-  // These read only indexes, however many series match. A result's name begins with the value of the label.
-  const having = (metric: string, name: string, matchers = "") => {
-    return { "match[]": `${metric}{${containing(name, words[0])}, ${matchers}}`, start: end - range, end, limit: 500 };
+  // These read only indexes, however many series match.
+  const index = words.find(wholeNumber);
+  const having = (metric: string, name: string, wanted = words, ...more: string[]) => {
+    const matchers = [...wanted.map((word) => containing(name, word)), ...more];
+    return { "match[]": `${metric}{${matchers.join(", ")}}`, start: end - range, end, limit: MAX_SERIES };
   };
-  const series = async (metric: string, name: string, identity = name, matchers = "") => {
-    const all = await api.post<Labels[]>("series", having(metric, name, matchers));
+  const series = async (metric: string, name: string, identity = name, ...more: string[]) => {
+    let all = await api.post<Labels[]>("series", having(metric, name, words, ...more));
+    // A result's name begins with this label, but can go on with others, as in "node-3 / 3" and "n1 (east)".
+    if (!all.length && words.length > 1) {
+      all = await api.post<Labels[]>("series", having(metric, name, [words[0]], ...more));
+      if (all.length === MAX_SERIES) api.warnings.add("Results may be missing. Begin with a more specific word.");
+    }
     const matching = all.filter(({ __name__: _, ...labels }) => hasWords(words, [labels]));
     const groups = groupBy(matching, (l) => [l.cluster, l.namespace, l[identity]].join("\n"));
     return [...groups.values()].map(([labels]) => labels).sort((a, b) => compareText(a[name], b[name]));
   };
-  const values = async (name: string, params: Params) =>
-    (await api.get<string[]>(`label/${name}/values`, params)).filter((value) => hasWords(words, [value]));
   const mayBeID = words[0].length >= MIN_ID_LENGTH;
-  const index = words.find(wholeNumber);
   // An ID says when its failure began, which can be before the time range.
   const failedAt = startOf(words[0]);
-  const ofFailure = Number.isNaN(failedAt) ? {} : { start: failedAt - HOUR, end: failedAt + DAY };
+  const ofFailures = having("", "failure", words, '__name__=~"varve:ledger_failure_.+"');
+  const itsTime = Number.isNaN(failedAt) ? {} : { start: failedAt - HOUR, end: failedAt + DAY };
   const [teams, workloads, jobs, pods, nodes, slots, uuids, serials, drivers, failures] = await Promise.all([
     largest(["team"], (match) => ledger("team_seconds", match, "team", range)),
     largest(["workload", "team", "user", "cluster"], (match) => ledger("workload_seconds", match, byWorkload, range)),
@@ -56,8 +64,8 @@ async function find(api: Client, words: string[], { range, end, live }: Window):
     index ? series("varve:gpu_info", "node", "uuid", containing("gpu", index)) : [],
     mayBeID ? series("varve:gpu_info", "uuid") : [],
     mayBeID ? series("varve:gpu_info", "serial", "uuid") : [],
-    values("driver", having("varve:gpu_info", "driver")),
-    mayBeID ? values("failure", { ...having("", "failure", '__name__=~"varve:ledger_failure_.+"'), ...ofFailure }) : [],
+    api.get<string[]>("label/driver/values", having("varve:gpu_info", "driver")),
+    mayBeID ? api.get<string[]>("label/failure/values", { ...ofFailures, ...itsTime }) : [],
   ]);
   api.warnings.delete("results truncated due to limit"); // The lists say so.
 
@@ -111,7 +119,7 @@ export function Found({ words, window }: { words: string[]; window: Window }) {
     if (target && !others.length) navigate(target);
     else (first ?? box).focus();
   }, [wantsResult]);
-  if (!load.error && !results.length) return null;
+  if (!load.error && !results.length && !load.warnings.length) return null;
 
   const list = (found: Result[]) =>
     found.length > 0 && (
