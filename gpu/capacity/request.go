@@ -142,9 +142,7 @@ func (r *Request) refuseIgnored(params url.Values) error {
 	isList := !isOfBudgets && r.Table != purchaseTable
 	applies := map[string]bool{
 		"range start":                       r.Table != purchaseTable,
-		"period":                            r.Table == "" || r.Table == "periods",
-		"energy_price":                      isList && r.Table != runsTable,
-		"limit sort":                        isList,
+		"limit sort period energy_price":    isList,
 		"order offset search":               isList && r.Table != "",
 		"user state namespace workload run": r.Table == runsTable,
 		"department":                        isOfBudgets,

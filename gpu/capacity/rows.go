@@ -24,11 +24,14 @@ func (r *Request) arrange(t *Table) error {
 	t.Rows = slices.DeleteFunc(t.Rows, func(row []any) bool {
 		return len(r.rows.Words) > 0 && !r.rows.Matches(t.record(row))
 	})
-	switch i := t.indexOf(r.rows.Sort); {
-	case r.hasOwnOrder(t.ID) && !r.rows.IsAscending:
+	i := t.indexOf(r.rows.Sort)
+	// As in a whole report, a ranking of owners leaves the other tables as they are.
+	keepsOrder := r.hasOwnOrder(t.ID) || (i < 0 && r.hasOwnOrder("teams"))
+	switch {
+	case keepsOrder && !r.rows.IsAscending:
 	case i >= 0:
 		slices.SortStableFunc(t.Rows, func(a, b []any) int { return compareCells(a[i], b[i], r.rows.IsAscending) })
-	case r.hasOwnOrder(t.ID):
+	case keepsOrder:
 		slices.Reverse(t.Rows)
 	default:
 		return series.Errorf(series.Invalid, "sort must be the ID of a column of the table %s, got %q", t.ID, r.rows.Sort)

@@ -115,12 +115,12 @@ func TestParametersThatDoNotApply(t *testing.T) {
 		"table=growth&team=a&limit=1":      "limit does not apply",
 		"table=growth&team=a&sort=cost":    "sort does not apply",
 		"table=growth&team=a&period=week":  "period does not apply",
-		"table=runs&energy_price=1":        "energy_price does not apply",
+		"table=budgets&energy_price=1":     "energy_price does not apply",
 		"table=teams&user=ann":             "user does not apply",
 		"search=train":                     "search does not apply to a report without a table",
 		"offset=1":                         "offset does not apply",
 		"sort=busy":                        "sort must be waste or cost",
-		"table=failures&sort=waste":        "sort must be the ID of a column of the table failures",
+		"table=failures&sort=speed":        "sort must be the ID of a column of the table failures",
 		"table=workloads&sort=speed":       "sort must be the ID of a column of the table workloads",
 		"table=teams&order=up":             "order must be",
 		"table=teams&offset=-1":            "offset must be",
@@ -129,6 +129,9 @@ func TestParametersThatDoNotApply(t *testing.T) {
 	} {
 		t.Run(params, func(t *testing.T) { require.Contains(t, s.get("/?"+params, http.StatusBadRequest), want) })
 	}
+	t.Run("the settings of a whole report", func(t *testing.T) {
+		require.Contains(t, s.get("/?table=failures&sort=waste&period=week&energy_price=1", http.StatusOK), "failures")
+	})
 	t.Run("the defaults that varve capacity sends", func(t *testing.T) {
 		require.Contains(t, s.get("/?table=budgets&offset=0&sort=&limit=&user=", http.StatusOK), "Budgets")
 	})
