@@ -183,8 +183,9 @@ uiTest("a finding leads to the quotas and their moves", { path: `capacity?${NOVE
 
   await page.setViewportSize({ width: 390, height: 800 });
   for (const title of ["From", "To"]) {
-    const label = page.locator(`td[data-title="${title}"]`).evaluate((td) => getComputedStyle(td, "::before").content);
-    assert.match(await label, new RegExp(title));
+    const cell = page.locator(`td[data-title="${title}"]`);
+    const label = () => cell.evaluate((td) => getComputedStyle(td, "::before").content);
+    await eventually(async () => assert.match(await label(), new RegExp(title))); // The table has to measure itself.
   }
 });
 
