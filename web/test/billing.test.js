@@ -122,6 +122,11 @@ async function followVerdict(page) {
 
 uiTest("a verdict's total is found from either month", { path: billingOf(CHANGED) }, followVerdict);
 
+const atEpoch = { path: "capacity?tenant=acme&end=1", timezoneId: "UTC" };
+uiTest("bad input: a report that ends on the first day of Unix time", atEpoch, (page) =>
+  shows(page.locator(".page-header"), "to Jan 1, 1970"),
+);
+
 uiTest("a team sees its own refund, and no checks", { path: billingOf(DAMAGED), token: "robotics" }, async (page) => {
   await shows(bill(page), `${DAMAGED.name} Open`);
   assert.doesNotMatch(await bill(page).innerText(), /varve billing|incomplete/);

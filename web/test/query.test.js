@@ -290,6 +290,19 @@ async function save(page, format) {
 }
 
 const stamp = (seconds) => iso(seconds).replace(".000", "").replaceAll(":", "-");
+uiTest("bad input: a damaged history gives way to the next query", { path: query("") }, async (page) => {
+  await enter(editor(page), "a");
+  for (const damaged of ["{", "null", "[{}, 3]"]) {
+    await page.evaluate((text) => {
+      const key = Object.keys(localStorage).find((name) => name.startsWith("varve.queries:"));
+      localStorage.setItem(key, text);
+    }, damaged);
+    await enter(editor(page), "b");
+    await button(page, "History").click();
+    await settlesAt(page, () => page.locator(".pick").allTextContents(), ["b"]);
+  }
+});
+
 const withClipboard = { permissions: ["clipboard-read"] };
 
 uiTest("a result is copied or saved", { path: query("cell", { tab: "table" }), ...withClipboard }, async (page) => {
@@ -320,6 +333,17 @@ uiTest("a result is copied or saved", { path: query("cell", { tab: "table" }), .
     result: [{ metric: {}, values: times.map((t) => [t, "+Inf"]) }],
     warnings: [],
   });
+});
+
+uiTest("bad input: only some series have the label constructor", { path: query("") }, async (page) => {
+  await page.goto(query('label_replace(vector(1), "constructor", "x", "", "") or vector(2)', { tab: "table" }));
+  const rows = (await save(page, "CSV")).text.trim().split("\n").slice(1);
+  assert.deepEqual(rows.toSorted(), [`"",${iso(END)},2`, `"x",${iso(END)},1`]);
+});
+
+uiTest("bad input: a range of over 292 years is invalid", { path: query("a") }, async (page) => {
+  await page.goto(query("a", { range_input: "99999999999y" }));
+  await shows(footnote(page), "1 series with a step of 15s");
 });
 
 uiTest("a truncated result says so, also in its file", { path: query("many") }, async (page) => {

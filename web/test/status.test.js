@@ -228,6 +228,18 @@ uiTest("the write URL that is offered works", { path: "?tenant=new" }, async (pa
   await shows(page.locator(".welcome"), "Metrics are arriving");
 });
 
+uiTest("bad input: the doctor's command quotes the tenant", { path: "?tenant=lab(2)" }, (page) =>
+  shows(page.locator("pre").last(), `varve gpu doctor --url=${varve.url} --tenant='lab(2)'`),
+);
+
+const onPhone = { viewport: { width: 390, height: 800 } };
+uiTest("bad input: a long search finds no metric, and says so", { path: "status", ...onPhone }, async (page) => {
+  await send("searched", seriesOf(1, innocent));
+  await page.goto(`./status?tenant=searched&q=${"x".repeat(300)}`);
+  await shows(card(page, "Series by metric"), "No metric matches. Filter: “xxx");
+  assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), 390);
+});
+
 // This comes last, because it leaves the cluster broken.
 const asReader = { path: "status", token: "reader", statuses: [403, 503], ...onQuerier };
 uiTest("a dead member comes first, also for a mere reader", asReader, async (page) => {

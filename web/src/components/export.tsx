@@ -10,7 +10,8 @@ import { DownloadButton } from "./controls";
 function toTable({ series }: Answer, separator: string) {
   const names = labelNames(series.map((s) => s.metric));
   const rows = series.flatMap((s) => {
-    const labels = names.map((name) => csvCell(s.metric[name]));
+    // Every object inherits a property with the name of a label such as "constructor".
+    const labels = names.map((name) => csvCell(Object.hasOwn(s.metric, name) ? s.metric[name] : ""));
     return samplesOf(s).map(([time, value]) => [
       ...labels,
       new Date(Math.round(time * 1000)).toISOString(),

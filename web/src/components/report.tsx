@@ -135,7 +135,7 @@ export const midnight = (time: string) => time.replace(/T[\d:]+/, "T00:00:00");
 
 /** Returns the last day of a range with this exclusive end, or "" if the end is neither a date nor a timestamp. */
 function lastDayBefore(end: string) {
-  if (!dayOf(end)) return "";
+  if (Number.isNaN(dayOf(end))) return "";
   const isMidnight = !end.includes("T") || end.includes("T00:00");
   return addDays(end, isMidnight ? -1 : 0);
 }

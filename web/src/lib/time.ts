@@ -7,6 +7,9 @@ export const HOUR = 3600;
 export const DAY = 86400;
 const units = { y: 365 * DAY, w: 7 * DAY, d: DAY, h: HOUR, m: MINUTE, s: 1 };
 
+/** Prometheus counts nanoseconds in 64 bits, which last 292 years. */
+const MAX_DURATION = 2 ** 63 / 1e9;
+
 /** Parses a Prometheus duration such as 1h30m. It returns 0 if the text is invalid. */
 export function parseDuration(text: string) {
   if (!/^(\d+[ywdhms])+$/.test(text)) return 0;
@@ -14,7 +17,7 @@ export function parseDuration(text: string) {
   for (const [, count, unit] of text.matchAll(/(\d+)(.)/g)) {
     seconds += Number(count) * units[unit as keyof typeof units];
   }
-  return seconds;
+  return seconds < MAX_DURATION ? seconds : 0;
 }
 
 /** Returns a Prometheus duration, cut to its largest units. */

@@ -2,6 +2,7 @@
 import { useState } from "preact/hooks";
 import { Search, Segmented } from "../components/controls";
 import { Card, Icon, Loaded, Tile } from "../components/layout";
+import { NoRows } from "../components/lists";
 import { Panel } from "../components/panels";
 import { type Column, Table } from "../components/table";
 import { type Load, escapeRegex, selector, useLoad, useSession } from "../lib/api";
@@ -158,7 +159,7 @@ function Metrics(props: { head: HeadStatus; period: string; restricted: boolean;
       <Table
         id="metrics"
         rows={grown.data ?? sizes}
-        empty="There are no series."
+        empty={param("q") ? <NoRows text="No metric matches." /> : "There are no series."}
         columns={[
           { title: "Metric", value: (r) => r.name, link: (r) => withParams({ metric: r.name }) },
           ...growthColumns(period),

@@ -2,6 +2,7 @@ import { useState } from "preact/hooks";
 import { Attention } from "../components/attention";
 import { Card, Empty, Loaded } from "../components/layout";
 import { type Client, getToken, useLoad, useSession } from "../lib/api";
+import { command } from "../lib/failures";
 import { formatTime } from "../lib/format";
 import { REPORTING } from "../lib/model";
 import { loadExtents } from "../lib/spans";
@@ -104,10 +105,7 @@ export function NoGPUs({ time }: { time: number }) {
               <li>
                 <b>Scrape a GPU exporter:</b> dcgm-exporter, AMD's device-metrics-exporter or nvidia_gpu_exporter. The
                 fleet appears here within three minutes. If it does not, run:
-                <pre>
-                  varve gpu doctor --url={baseURL()}
-                  {param("tenant") && ` --tenant=${param("tenant")}`}
-                </pre>
+                <pre>{command("varve gpu doctor", { url: baseURL(), tenant: param("tenant") })}</pre>
               </li>
               <li>
                 <b>No GPUs yet?</b> <code>make demo</code> simulates a fleet. You can <a href={href("graph")}>query</a>{" "}
