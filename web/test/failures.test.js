@@ -5,6 +5,12 @@ import { buildSync } from "esbuild";
 
 // The modules use these while they load.
 globalThis.addEventListener = () => {};
+globalThis.document = {};
+globalThis.history = {};
+globalThis.ResizeObserver = class {
+  observe() {}
+  disconnect() {}
+};
 globalThis.location = new URL("http://localhost/");
 globalThis.localStorage = { getItem: () => null };
 

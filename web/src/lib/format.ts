@@ -91,11 +91,14 @@ export const isoTime = (seconds: number) => `${new Date(seconds * 1000).toISOStr
 
 const formatDay = dateFormat({ month: "short", day: "numeric" });
 const formatHour = dateFormat({ timeStyle: "short" });
+const HALF_A_YEAR = 183 * 86_400;
 
 /** Formats a time range, which may be open, and leaves out the dates that go without saying. */
 export function formatSpan(start: number, end?: number, startPrefix = "") {
+  const needsYear = clock() - start > HALF_A_YEAR;
+  const day = needsYear ? formatDate : formatDay;
   const relativeTo = (other: number, time: number) =>
-    formatDate(time) === formatDate(other) ? formatHour(time) : `${formatDay(time)}, ${formatHour(time)}`;
+    formatDate(time) === formatDate(other) ? formatHour(time) : `${day(time)}, ${formatHour(time)}`;
   const from = startPrefix + relativeTo(clock(), start);
   if (end === undefined) return `since ${from} ${zoneName(start)}`;
   return `${end > start ? `${from} to ${relativeTo(start, end)}` : from} ${zoneName(end)}`;

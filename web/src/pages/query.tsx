@@ -55,7 +55,7 @@ function parseStep(text: string, range: number): { step?: number; problem?: stri
   if (!text) return {};
   const step = /^\d+$/.test(text) ? Number(text) : parseDuration(text);
   const shortest = Math.ceil(range / MAX_STEPS);
-  if (!step) return { problem: `The step "${text}" is not a duration such as 15s or 1m30s.` };
+  if (!step) return { problem: `The step "${text}" is not a duration of whole seconds, such as 15s or 1m30s.` };
   if (step >= shortest) return { step };
   const limit = `A graph has at most ${format(MAX_STEPS)} steps`;
   return { problem: `${limit}, so ${formatDuration(range)} needs a step of at least ${formatDuration(shortest)}.` };
