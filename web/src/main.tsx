@@ -1,6 +1,6 @@
 import { type FunctionComponent, render } from "preact";
 import { useEffect, useErrorBoundary, useState } from "preact/hooks";
-import { Field, IconButton, Search } from "./components/controls";
+import { Field, IconButton, Search, SearchNotice } from "./components/controls";
 import { moveThroughResults } from "./components/found";
 import { Loaded, Notice, UnheardAlerts } from "./components/layout";
 import { SilencesProvider } from "./components/silences";
@@ -111,6 +111,7 @@ function Page({ session }: { session: Session }) {
   return (
     <SessionContext value={session}>
       {!session.matchers.length && <UnheardAlerts />}
+      <SearchNotice />
       <SilencesProvider>
         <Content />
       </SilencesProvider>

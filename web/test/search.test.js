@@ -43,6 +43,7 @@ const fleet = [
   Array.from({ length: 22 }, (_, i) => trial(i)).flat(),
   alert("PumpSlow", { rack: "r1", "pump.maker": "Acme Fluids" }),
   alert("PortFlapping", { node: "node-3", device: "mlx5_0" }),
+  series("ALERTS", { alertname: "LinkDown", alertstate: "firing", node: "stray", device: "mlx5_1" }, () => 1),
 ].flat();
 
 const credentials = [
@@ -104,6 +105,55 @@ uiTest("the search opens what is typed as pages print it", { path: "jobs" }, asy
     await enter(page.getByRole("searchbox", { name: "Search" }), text);
     await shows(page.locator("h1"), heading);
   }
+});
+
+uiTest("the search finds ports, alerts, states and departments", { path: "jobs" }, async (page) => {
+  const box = page.getByRole("searchbox", { name: "Search" });
+  await enter(box, "stray MLX5_1");
+  await shows(page.locator("h1"), /^stray$/);
+  await enter(box, "PumpSlow");
+  await page.waitForURL(/alerts\?tab=history/);
+  await settlesAt(page, column(card(page, "Alert history"), "Alert"), ["PumpSlow"]);
+  await enter(box, "Stalled (hung)");
+  await page.waitForURL(/jobs\?state=stalled/);
+  await enter(box, "linkd");
+  await link(card(page, "Found"), "LinkDown (stray mlx5_1)").waitFor();
+  // Only a ruler may write the spend of departments, which it does on the hour.
+  await page.route(/label\/department\/values.*department_spend.*products/, (route) =>
+    route.fulfill({ json: { status: "success", data: ["products"] } }),
+  );
+  await type(box, "Products");
+  const department = link(card(page, "Found"), "products");
+  assert.equal(await department.getAttribute("href"), "./capacity?tab=billing&department=products");
+});
+
+uiTest("the search names a user's Slurm jobs, and does not deny its results", {}, async (page) => {
+  await type(page.getByRole("searchbox"), "Ada");
+  await link(card(page, "Found"), "bio / docking (48230)").waitFor();
+  await type(page.getByRole("searchbox"), "trial21");
+  await shows(card(page, "GPUs"), "See the results above.");
+  await enter(page.getByRole("searchbox"), "bio / protein-finetune (48230)");
+  await shows(page.locator("h1"), "protein-finetune (48230)");
+});
+
+uiTest("the search says what it ignores", {}, async (page) => {
+  for (const path of ["./", "./inventory", "./alerts?tab=history"]) {
+    await page.goto(path);
+    const box = page.getByRole("searchbox").last();
+    await type(box, "(/)");
+    await shows(page.getByRole("main"), "“(/)” has no word to search for, so it filters nothing.");
+    await type(box, "e ".repeat(60));
+    await page.waitForURL(() => param(page, "q")?.length === 120);
+    await shows(page.getByRole("main"), "Only the first 8 words are searched for.");
+    await settled(page);
+    assert.doesNotMatch(await page.getByRole("main").innerText(), /Could not load/);
+  }
+});
+
+uiTest("a list past its end has no page number", { path: "jobs?offset=25000" }, async (page) => {
+  await shows(card(page, "Runs"), /The list ends before this page\..*Next1 page, \d+ runs/);
+  await enter(page.getByLabel("Job name or ID"), "()");
+  await shows(page.getByRole("main"), "“()” has no word to search for");
 });
 
 uiTest("the search filters the fleet", {}, async (page) => {

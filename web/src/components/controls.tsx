@@ -2,7 +2,7 @@ import type { ComponentProps } from "preact";
 import { useEffect, useRef, useState } from "preact/hooks";
 import { zoneName } from "../lib/format";
 import { modelUUID } from "../lib/model";
-import { type Texts, hasWords, wordsOf } from "../lib/search";
+import { type Texts, hasWords, isSearchParam, wordsOf } from "../lib/search";
 import { type SetWindow, type Window, clock, formatAge, formatDuration, parseDuration, parseTime } from "../lib/time";
 import { param, setParams } from "../lib/url";
 import { Badge, Icon, Notice } from "./layout";
@@ -120,7 +120,22 @@ export function Search({ label, placeholder }: { label: string; placeholder: str
   );
 }
 
-export const searchWords = (name = "q") => wordsOf(param(name)).map(modelUUID);
+/** Each word of the parameter q can add dozens of selectors to queries, whose size the server limits. */
+const MAX_WORDS = 8;
+
+export const searchWords = (name = "q") =>
+  wordsOf(param(name))
+    .slice(0, name === "q" ? MAX_WORDS : undefined)
+    .map(modelUUID);
+
+/** Says what the page's searches ignore of their text. */
+export function SearchNotice() {
+  const texts = [...new URLSearchParams(location.search)].filter(([name]) => isSearchParam(name));
+  const [, wordless] = texts.find(([, text]) => text.trim() && !wordsOf(text).length) ?? [];
+  if (wordless) return <Notice>“{wordless}” has no word to search for, so it filters nothing.</Notice>;
+  if (wordsOf(param("q")).length <= MAX_WORDS) return null;
+  return <Notice>Only the first {MAX_WORDS} words are searched for.</Notice>;
+}
 
 /** Returns a function that reports whether some texts together contain each word of a parameter. */
 export function searchFilter(name = "q") {

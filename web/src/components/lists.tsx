@@ -1,6 +1,7 @@
 // What surrounds the rows of a list: its pages, and the reason why it has no rows.
 import { useSession } from "../lib/api";
 import { formatSpan, plural } from "../lib/format";
+import { isSearchParam } from "../lib/search";
 import type { Window } from "../lib/time";
 import { param, setParams } from "../lib/url";
 import { impliedTenant } from "./tenant";
@@ -11,6 +12,7 @@ export function Pager({ name, size, total, noun }: { name: string; size: number;
   if (!offset && total <= size) return null;
   const pages = Math.max(1, Math.ceil(total / size));
   const previous = Math.max(0, Math.min(offset - size, (pages - 1) * size));
+  const place = offset < total ? `Page ${Math.ceil(offset / size) + 1} of ${pages}` : plural(pages, "page");
   const turnTo = (first: number) => (event: Event) => {
     setParams({ [name]: first || undefined });
     (event.target as Element).closest(".card")?.scrollIntoView(); // A page is read from its top.
@@ -24,7 +26,7 @@ export function Pager({ name, size, total, noun }: { name: string; size: number;
         Next
       </button>
       <span class="muted">
-        Page {Math.ceil(offset / size) + 1} of {pages}, {plural(total, noun)}
+        {place}, {plural(total, noun)}
       </span>
     </div>
   );
@@ -35,7 +37,7 @@ export const PAST_THE_END = "The list ends before this page.";
 /** Follows the text that a list is empty with all that limits the list. filters names the parameters that do. */
 export function NoRows({ text, filters = ["q"], window }: { text: string; filters?: string[]; window?: Window }) {
   const session = useSession();
-  const describe = (name: string) => `${/^(q|search.*)$/.test(name) ? "" : `${name} `}“${param(name)}”`;
+  const describe = (name: string) => `${isSearchParam(name) ? "" : `${name} `}“${param(name)}”`;
   const chosen = filters.filter((name) => param(name)).map(describe);
   const limits = [
     chosen.length && `Filter: ${chosen.join(", ")}.`,

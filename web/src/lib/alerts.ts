@@ -83,8 +83,8 @@ const MAX_HOURS = 750;
 /** The most distinct alerts of one severity in the history of the fleet. */
 const MAX_FLEET_ALERTS = 300;
 
-/** Returns the episodes of all alerts that have some words in their labels, the latest first. */
-export async function loadFleetEpisodes(api: Client, typed: string[], window: Window) {
+/** Returns the words of a search for alerts, and the names of the labels in which to look for them. */
+export async function alertSearch(api: Client, typed: string[], window: Window) {
   const ofAlerts = {
     "match[]": '{__name__=~"ALERTS|ALERTS_FOR_WORKLOAD"}',
     start: window.end - window.range - HOUR,
@@ -94,6 +94,12 @@ export async function loadFleetEpisodes(api: Client, typed: string[], window: Wi
   const names = ["alertname", ...labels.filter((name) => !["__name__", "alertname", "alertstate"].includes(name))];
   // Pages print the name of a label before some values, as in "Team robotics" and "XID 79".
   const words = typed.filter((word, i) => i === typed.length - 1 || !names.includes(word));
+  return { words, names };
+}
+
+/** Returns the episodes of all alerts that have some words in their labels, the latest first. */
+export async function loadFleetEpisodes(api: Client, typed: string[], window: Window) {
+  const { words, names } = await alertSearch(api, typed, window);
   const read = async (severity: string) => {
     const firing = (over: Over) => matchingWords(words, names, severity, (match) => firingAlerts(match, over));
     const all = alertRecords(severity, firing);

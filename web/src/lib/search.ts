@@ -8,6 +8,8 @@ import type { Labels } from "./api";
 export const wordsOf = (text: string): string[] =>
   text.toLowerCase().match(/(?<= )\/ \d+(?![^\s/(),])|[^\s/(),]+/g) ?? [];
 
+export const isSearchParam = (name: string) => /^(q|search.*)$/.test(name);
+
 /** Returns the number that a word wants as a whole value, if it does. */
 export const wholeNumber = (word: string) => (word.startsWith("/ ") ? word.slice(2) : undefined);
 

@@ -6,7 +6,7 @@ import { Attention, type Troubled } from "../components/attention";
 import { MarksContext } from "../components/chart";
 import { FilterChips, Segmented, TimePicker, searchFilter, searchWords, useDraft } from "../components/controls";
 import { ExternalLinks } from "../components/external";
-import { Found } from "../components/found";
+import { Found, find } from "../components/found";
 import { GroupMap, looksOf } from "../components/groupmap";
 import { HeatMap } from "../components/heatmap";
 import { Card, Empty, Loaded, PageHeader, Swatch } from "../components/layout";
@@ -83,6 +83,8 @@ export function FleetPage() {
     },
     [time],
   );
+  const found = useLoad((api) => find(api, searchWords(), window), [searchWords(), window]);
+  const hasResults = Object.values(found.data ?? {}).some((results) => results.length);
   return (
     <>
       <PageHeader title={param("rack") ? `Rack ${param("rack")}` : "Fleet"} below={live ? "Live" : formatTime(time)}>
@@ -91,10 +93,10 @@ export function FleetPage() {
         {param("rack") && <SilenceWholeButton text="Silence rack" subject={currentRack()} />}
         <TimePicker window={shown} onChange={setWindow} />
       </PageHeader>
-      {searchWords().length > 0 && <Found words={searchWords()} window={window} />}
+      {searchWords().length > 0 && <Found load={found} words={searchWords()} window={window} />}
       <Loaded load={load} what="the fleet">
         {({ racks, time, reports }) =>
-          reports || !live ? <Fleet {...{ racks, time, window }} /> : <NoGPUs time={time} />
+          reports || !live ? <Fleet {...{ racks, time, window, hasResults }} /> : <NoGPUs time={time} />
         }
       </Loaded>
     </>
@@ -107,7 +109,7 @@ interface Moment {
 }
 
 /** A small fleet is loaded whole, and filtered in the browser. A large one is filtered, and summed up, by queries. */
-function Fleet({ racks: all, time, window }: Moment & { racks: Sample[] }) {
+function Fleet({ racks: all, time, window, hasResults }: Moment & { racks: Sample[]; hasResults: boolean }) {
   const restricted = useSession().matchers.length > 0;
   const limit = maxCells();
   const large = total(all) > limit;
@@ -134,14 +136,12 @@ function Fleet({ racks: all, time, window }: Moment & { racks: Sample[] }) {
     },
     [time, filter, limit, large && color === "team"],
   );
+  const noMatch = hasResults ? "See the results above. The map has nothing to add." : "No GPU matches at this time.";
+  const none = all.length ? noMatch : "No GPUs were reporting at this time.";
   return (
     <Loaded load={load} what="the fleet">
       {({ time, filter, gpus, summary }) =>
-        summary ? (
-          <Groups {...{ summary, filter, time, window }} />
-        ) : (
-          <GPUs gpus={gpus!} empty={!all.length} {...{ time, window }} />
-        )
+        summary ? <Groups {...{ summary, filter, time, window }} /> : <GPUs gpus={gpus!} {...{ none, time, window }} />
       }
     </Loaded>
   );
@@ -189,7 +189,7 @@ function Groups({ summary: { groups, totals }, filter, time, window }: Moment & 
   return <Layout {...{ totals, troubled, map, workloads, time, window }} />;
 }
 
-function GPUs({ gpus: all, empty, time, window }: Moment & { gpus: GPU[]; empty: boolean }) {
+function GPUs({ gpus: all, none, time, window }: Moment & { gpus: GPU[]; none: string }) {
   const restricted = useSession().matchers.length > 0;
   const filter = currentFilter();
   const { cluster, rack, team } = filter;
@@ -232,7 +232,7 @@ function GPUs({ gpus: all, empty, time, window }: Moment & { gpus: GPU[]; empty:
           {() => (
             <Empty>
               <NoRows
-                text={empty ? "No GPUs were reporting at this time." : "No GPU matches at this time."}
+                text={none}
                 filters={["q", ...filterNames, "state"]}
                 window={filter.words!.length ? window : undefined}
               />
