@@ -428,7 +428,7 @@ uiTest("past alerts belong to what was there", { path: "gpu?tenant=jobs&uuid=tur
 });
 
 uiTest("search covers the time range", { path: "?tenant=jobs&q=research+EARLY" }, async (page) => {
-  await shows(card(page, "GPUs"), "No GPU matches at this time.");
+  await shows(card(page, "GPUs"), "See the results above.");
   await button(page, "Search 30 days").click();
   await page.waitForURL(/range=30d/);
   await settled(page);
