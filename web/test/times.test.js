@@ -49,6 +49,32 @@ const job = [
   scraped("slurm_job_end_timestamp_seconds", { job_id: 7, state: "FAILED" }, [33, 37], () => at(33) + 20),
 ];
 
+/** A job that holds the GPU of n3 twice, with a break from minute 15 to 35. */
+const requeued = [
+  series(
+    "DCGM_FI_DEV_GPU_UTIL",
+    { ...device("n3"), hpc_job: 8 },
+    [
+      [5, 15],
+      [35, 50],
+    ],
+    () => 95,
+    30,
+  ),
+  series(
+    "DCGM_FI_DEV_GPU_UTIL",
+    device("n3"),
+    [
+      [1, 5],
+      [15, 35],
+      [50, END],
+    ],
+    () => 0,
+    30,
+  ),
+  scraped("slurm_job_info", { job_id: 8, account: "biology" }, [5, 50], () => 1),
+];
+
 /** Returns the series of an alert. Each firing has its first and its last minute. */
 function alertSeries({ alertname, subject, firings, hasStart = true }) {
   const labels = { alertname, severity: "warning", ...subject };
@@ -79,6 +105,9 @@ const drawn = randomAlerts();
 const fixed = [
   { alertname: "Quarter", subject: GPU, firings: [[10, 25]] },
   { alertname: "AfterTheJob", subject: { node: "n1" }, firings: [[40, 44]] },
+  { alertname: "IntoTheBreak", subject: { node: "n3" }, firings: [[12, 22]] },
+  { alertname: "InTheBreak", subject: { node: "n3" }, firings: [[24, 30]] },
+  { alertname: "InTheSecondRun", subject: { node: "n3" }, firings: [[38, 42]] },
 ];
 
 /** An alert that fires twice around noon on each of more days than a page reads closely. */
@@ -111,7 +140,9 @@ before(async () => {
     { "credentials.yaml": JSON.stringify(credentials) },
   );
   const as = (tenant) => ({ Authorization: "Bearer admin", "X-Scope-OrgID": tenant });
-  await eventually(() => write(varve.url, [...job, ...[...fixed, ...drawn].flatMap(alertSeries)], as("anonymous")));
+  await eventually(() =>
+    write(varve.url, [...job, ...requeued, ...[...fixed, ...drawn].flatMap(alertSeries)], as("anonymous")),
+  );
   await eventually(() => write(varve.url, alertSeries(daily), as("daily")));
   await eventually(async () => {
     const params = new URLSearchParams({ query: "varve:ledger_recorded_seconds", time: at(61) });
@@ -166,8 +197,36 @@ uiTest("a blocked run has the same times at every range, and one start", inUTC, 
     const [tile] = await textsOf(page.getByRole("group", { name: "State" }));
     assert.ok(tile.includes(`${utc(5)} to ${utc(33)}`), `${range}: ${tile}`);
     assert.doesNotMatch(text, /AfterTheJob/, range);
-    assert.deepEqual(await occurrences(page, "XID 79"), [`since ${utc(27)} (32m so far)`], range);
+    assert.deepEqual(
+      await occurrences(page, "XID 79"),
+      [`since ${utc(27)} (32m so far)`, "The workload has left"],
+      range,
+    );
   }
+});
+
+uiTest("a job's page has only the alerts of the times in which it held their hardware", inUTC, async (page) => {
+  const texts = () => alerts(page).getByRole("listitem").allTextContents();
+  for (const range of ["1h", "1y"]) {
+    await open(page, `workload?cluster=east&team=biology&workload=8&tenant=anonymous&range=${range}`);
+    const shown = (await texts()).map((text) => [text.match(/^\w+(?=warning)/)?.[0], text.includes("left before")]);
+    assert.deepEqual(
+      shown,
+      [
+        ["InTheSecondRun", false],
+        ["IntoTheBreak", true],
+      ],
+      range,
+    );
+  }
+  await open(page, `${RUN}&range=1h`);
+  await shows(alerts(page).getByRole("listitem").filter({ hasText: "XID 79" }), "The workload has left");
+  assert.doesNotMatch(await page.locator("main").innerText(), /Needs attention now/);
+});
+
+uiTest("a past range sets apart what began after it", inUTC, async (page) => {
+  await open(page, `gpu?uuid=n2&tenant=anonymous&range=5m&end=${at(20)}`);
+  await shows(alerts(page), /None in this time range.Active now, after this time range.*XID 79/);
 });
 
 uiTest("what a range cuts off is given as a bound", inUTC, async (page) => {

@@ -147,6 +147,12 @@ uiTest("Silence GPU states its scope, before and after", { path: "gpu?uuid=g0" }
   await button(page, "Silence GPU").click();
   const choice = (name) => page.getByRole("dialog").locator(".choice", { hasText: name });
   await shows(choice("Hungry"), /One GPU Covers 1 active alert now/);
+  const offered = async (label) =>
+    (await page.getByLabel(label).locator("option").allTextContents()).filter((name) =>
+      ["BudgetExceeded", "GPULost", "MonthClosed", "PortDown"].includes(name),
+    );
+  assert.deepEqual(await offered("Add an alert of this GPU"), ["GPULost"]);
+  assert.deepEqual(await offered("Add an alert of the whole node"), ["GPULost", "PortDown"]);
   await page.getByLabel("Add an alert of this GPU").selectOption("FanStopped");
   await shows(choice("FanStopped"), /One GPU Covers 0 active alerts now/);
   await choice("FanStopped").getByRole("checkbox").uncheck();

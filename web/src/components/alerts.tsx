@@ -47,7 +47,8 @@ export const marksOf = (episodes: Episode[] = []): Mark[] =>
 /** Says whether a page shows the past, and how much is wrong now. AlertsCard lists that, and reports errors. */
 export function AlertBanner({ load, window }: { load: Load<Episode[]>; window: Window }) {
   const { muted } = useSilences();
-  const urgent = kinds(load.data?.filter((e) => e.activeNow && !isInformational(e) && !muted(e.labels)) ?? []);
+  const current = load.data?.filter((e) => e.activeNow && !e.outlasts) ?? [];
+  const urgent = kinds(current.filter((e) => !isInformational(e) && !muted(e.labels)));
   if (window.live && !urgent.length) return null;
   return (
     <Notice tone={urgent.length ? severities[urgent[0][0].severity].tone : "warning"}>
@@ -162,18 +163,25 @@ export function AlertsCard({ load, note, wide }: { load: Load<Episode[]>; note: 
   const restricted = useSession().matchers.length > 0;
   const runbook = useRunbook();
   const none = restricted ? "None that this credential may see." : "None in this time range.";
+  const list = (episodes: Episode[]) => (
+    <Loaded load={runbook} what="the runbook">
+      {(runbook) => <EpisodeList {...{ episodes, runbook }} />}
+    </Loaded>
+  );
   return (
     <Card title="Alerts and faults" {...{ note, wide }}>
       <Loaded load={load} what="the alerts">
-        {(episodes) =>
-          episodes.length ? (
-            <Loaded load={runbook} what="the runbook">
-              {(runbook) => <EpisodeList {...{ episodes, runbook }} />}
-            </Loaded>
-          ) : (
-            <p class="muted">{none}</p>
-          )
-        }
+        {(episodes) => {
+          const parts = groupBy(episodes, (e) => Boolean(e.isAfterRange));
+          const [within, after] = [parts.get(false), parts.get(true)];
+          return (
+            <>
+              {within ? list(within) : <p class="muted">{none}</p>}
+              {after && <h3>Active now, after this time range</h3>}
+              {after && list(after)}
+            </>
+          );
+        }}
       </Loaded>
     </Card>
   );
@@ -238,6 +246,7 @@ function Occurrence(episode: Episode) {
         {formatTimes(episode)}
         {end > start && ` (${formatLength(episode)})`}
       </span>
+      {episode.outlasts && end > start && <Badge>The workload {activeNow ? "has left" : "left before it ended"}</Badge>}
       {activeNow && <ExternalNote alerts={[labels]} />}
       {activeNow && muted && <SilenceNote silence={muted.silence} />}
     </div>

@@ -34,13 +34,14 @@ export function Attention({ troubled, filter, time, live }: Moment & { troubled:
   const load = useLoad(
     async (api) => {
       const overview = new Overview(api, filter, time, restricted);
-      const [alerts, waiting, incomplete, nodes] = await Promise.all([
+      const [alerts, waiting, stopped, incomplete, nodes] = await Promise.all([
         overview.alertSummary(limit),
         overview.waitingWorkloads(),
+        overview.stoppedWorkloads(),
         overview.incompleteNodes(),
         loadNodeStatus(api, { cluster: filter.cluster }, time),
       ]);
-      return { ...alerts, waiting, incomplete, nodes };
+      return { ...alerts, waiting, stopped, incomplete, nodes };
     },
     [filter, time, limit],
   );
@@ -76,7 +77,7 @@ function Problems(props: Moment & { problems: Problem[]; nodes: Map<string, Node
       render: (p) => <Symptoms problem={p} node={nodes.get(hostKey(p.labels))} live={live} />,
     },
     clusterColumn(problems),
-    { title: "For", unit: "seconds", value: (p) => time - p.since, render: (p) => formatAge(time - p.since) },
+    { title: "For at least", unit: "seconds", value: (p) => time - p.since, render: (p) => formatAge(time - p.since) },
     { title: "Heat", unit: "celsius", value: (p) => p.temperature },
   ];
   const open = problems.filter((p) => !p.silenced);

@@ -7,10 +7,12 @@ import { groupBy } from "../lib/math";
 import { subjectOf } from "../lib/model";
 import {
   type Proposal,
+  type Rule,
   type Silence,
   SilencesContext,
   alertKey,
   alertmanagerLink,
+  canConcern,
   covers,
   loadAlertingRules,
   loadExternalAlerts,
@@ -286,7 +288,7 @@ function SilenceDialog({ alerts, subject, onClose }: Proposal & { onClose(): voi
           </label>
         ))}
         {rules.error && <Notice tone="warning">Cannot list the rules and alerts: {rules.error.message}</Notice>}
-        {subject && <AlertPickers {...{ subject, isWhole }} names={rules.data?.names ?? []} onPick={addAlert} />}
+        {subject && <AlertPickers {...{ subject, isWhole }} rules={rules.data?.all ?? []} onPick={addAlert} />}
         <Segmented label="Duration" options={durations} value={until ? "" : duration} onChange={chooseDuration} />
         <div class="controls">
           <label class="field">
@@ -321,9 +323,10 @@ function SilenceDialog({ alerts, subject, onClose }: Proposal & { onClose(): voi
  * Offers the alerts that do not fire yet, for example before a reboot. An alert without a GPU's labels can only be
  * silenced for the whole node, so a GPU has a separate choice for that.
  */
-function AlertPickers(props: { subject: Labels; isWhole: boolean; names: string[]; onPick(alert: Labels): void }) {
-  const { subject, isWhole, names, onPick } = props;
+function AlertPickers(props: { subject: Labels; isWhole: boolean; rules: Rule[]; onPick(alert: Labels): void }) {
+  const { subject, isWhole, rules, onPick } = props;
   const picker = (label: string, labels: Labels) => {
+    const names = rules.flatMap((rule) => (canConcern(rule, labels) ? rule.name : [])).sort();
     const options = Object.fromEntries([["", `${label}…`], ...names.map((name) => [name, name])]);
     return <Select {...{ label, options }} value="" onChange={(alertname) => onPick({ ...labels, alertname })} />;
   };

@@ -3,7 +3,7 @@
 // A span of an alert's or a fault's series, with a name and a severity, is an episode.
 import { type Client, type Labels, type Matchers, type Sample, also, matchingWords, selector } from "./api";
 import { formatSpan } from "./format";
-import { groupBy } from "./math";
+import { groupBy, max, min } from "./math";
 import {
   FAULT,
   LEDGER,
@@ -15,18 +15,20 @@ import {
   severityOf,
   withStart,
 } from "./model";
+import { pick } from "./silences";
 import {
   LOOKBACK,
   type Over,
   type Records,
   type Span,
+  commonLabels,
   isStartOf,
   isTime,
   loadExtents,
   loadSpans,
   overHours,
 } from "./spans";
-import { HOUR, MINUTE, type Window, clock, formatAge } from "./time";
+import { HOUR, MINUTE, type Window, clock, formatAge, makeWindow } from "./time";
 
 /** When something was, as far as that is known. */
 export interface Times {
@@ -47,6 +49,10 @@ export interface Episode extends Times {
   labels: Labels;
   name: string;
   severity: Severity;
+  /** Whether it went on after the page's workload had left that hardware. */
+  outlasts?: boolean;
+  /** Whether it is known only from the present, which is after the page's time range. */
+  isAfterRange?: boolean;
 }
 
 /** Records that have starts. */
@@ -59,7 +65,7 @@ export async function loadEpisodes(api: Client, labels: Matchers, window: Window
   const maxHours = labels.uuid || labels.node ? undefined : MAX_HOURS;
   const unfiltered = recordsOf(labels);
   const spans = loadSpans(api, past, window, { maxHours, unfiltered });
-  const own = spans.then((spans) => whileHeld(api, spans, entries, window));
+  const own = spans.then((spans) => whileHeld(api, spans, entries, window, labels.workload !== undefined));
   return toEpisodes(api, own, window, recordsOf(labels, entries), unfiltered);
 }
 
@@ -128,7 +134,7 @@ export async function loadFleetEpisodes(api: Client, typed: string[], window: Wi
  * Completes the spans of a window with what the records show at its end and at present. others only says whether a span
  * goes on, as the fault of a GPU does after its job has ended.
  */
-async function toEpisodes(api: Client, past: Promise<Span[]>, window: Window, own: Dated, others?: Dated) {
+async function toEpisodes(api: Client, past: Promise<HeldSpan[]>, window: Window, own: Dated, others?: Dated) {
   const now = window.live ? window.end : clock();
   const read = async (records: Dated | undefined, time: number) => {
     const samples = records
@@ -164,25 +170,34 @@ async function toEpisodes(api: Client, past: Promise<Span[]>, window: Window, ow
   const ongoing = lasting(shown, window.end);
   const active = lasting(present, now);
 
-  const episodes = [...bySeries.values()].flat().map((span) =>
-    toEpisode(span.labels, {
-      start: span.start ?? span.first,
+  // The past may have been read only up to a time at which the workload was still there.
+  const heldNow = new Set(present[0].map((s) => find(s, now)));
+  const outlasts = (span: HeldSpan) =>
+    span.outlasts !== undefined && active.has(span) ? !heldNow.has(span) : span.outlasts;
+
+  const episodes = [...bySeries.values()].flat().map((span) => ({
+    outlasts: outlasts(span),
+    isAfterRange: startOf(span) > window.end,
+    ...toEpisode(span.labels, {
+      start: startOf(span),
       startedBefore: span.start ? undefined : span.first,
       end: active.has(span) ? now : Math.min(span.last, window.end),
       ongoing: ongoing.has(span) || (span.first <= window.end && span.last > window.end),
       activeNow: active.has(span),
       mayHaveBreaks: span.mayHaveBreaks,
     }),
-  );
+  }));
   const visible = episodes.filter((e) => e.activeNow || e.ongoing || e.end >= window.end - window.range);
   return withoutSymptoms(visible).sort((a, b) => b.start - a.start);
 }
 
+/** The exporter repeats a harmless XID for a long time, but it is a single event. */
+const isEvent = (labels: Labels) => !labels.alertname && !labels.reason;
+
 /** The labels tell what a span is: an alert has an alertname, a fault has a reason, and a harmless XID has neither. */
 function toEpisode(labels: Labels, times: Times): Episode {
   const name = labels.alertname ?? faultName(labels);
-  if (!labels.alertname && !labels.reason) {
-    // The exporter repeats a harmless XID for a long time, but it is a single event.
+  if (isEvent(labels)) {
     return { ...times, labels, name, severity: "info", end: times.start, ongoing: false, activeNow: false };
   }
   const faultSeverity = labels.reason === "missing" ? "warning" : "critical";
@@ -225,14 +240,38 @@ function levelOf({ uuid, node, rack, workload }: Labels) {
   return workload ? "cluster, team, workload" : "cluster";
 }
 
-/** Drops the spans from before a subject's first entry or after its last, such as a node's alert after a job's end. */
-async function whileHeld(api: Client, spans: Span[], entries: string, window: Window) {
+/** A span on a workload's page also says whether it went on after the workload had left that hardware. */
+type HeldSpan = Span & Pick<Episode, "outlasts">;
+
+const startOf = (span: Span) => span.start ?? span.first;
+
+/** Returns the separate times in which a workload held the subjects of some spans. It reads only around those spans. */
+function loadHolds(api: Client, entries: string, by: string, spans: Span[], window: Window) {
+  const subjects = commonLabels(spans.map(({ labels }) => ({ labels: pick(labels, by.split(", ")) })));
+  const matchers = selector(subjects).slice(1, -1);
+  const own = matchers ? also(entries, matchers) : entries;
+  const end = max(spans.map((span) => span.last));
+  const range = end - Math.max(min(spans.map(startOf)), window.end - window.range) + LOOKBACK;
+  return loadSpans(api, { samples: (over) => `max by (${by}) (${over(own)})` }, makeWindow(range, end, end));
+}
+
+/** Drops the spans in which a subject had no entries, such as a node's alert after a job's end or in its break. */
+async function whileHeld(api: Client, spans: Span[], entries: string, window: Window, isWorkload: boolean) {
   const levels = [...groupBy(spans, (span) => levelOf(span.labels))].map(async ([by, spans]) => {
     const keyOf = ({ labels }: Span) => JSON.stringify(by.split(", ").map((name) => labels[name]));
-    const held = new Map((await loadExtents(api, entries, by, window)).map((extent) => [keyOf(extent), extent]));
-    return spans.filter((span) => {
-      const extent = held.get(keyOf(span));
-      return extent && span.first <= extent.last && span.last >= extent.first;
+    const holds: Span[] = await (isWorkload
+      ? loadHolds(api, entries, by, spans, window)
+      : loadExtents(api, entries, by, window));
+    const held = groupBy(holds, keyOf);
+    // A hold ends within the step after its last entry, so a fault that begins in that step may have ended it.
+    const endOf = ({ last, interval = MINUTE }: Span) => last + interval;
+    return spans.flatMap((span): HeldSpan | [] => {
+      const last = isWorkload && isEvent(span.labels) ? span.first : span.last;
+      const overlaps = (hold: Span) => startOf(span) <= endOf(hold) && last >= hold.first;
+      const hold = held.get(keyOf(span))?.findLast(overlaps);
+      if (!hold) return [];
+      const isOfHardware = span.labels.node || span.labels.rack;
+      return isWorkload && isOfHardware ? { ...span, outlasts: last > endOf(hold) } : span;
     });
   });
   return (await Promise.all(levels)).flat();

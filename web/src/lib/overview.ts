@@ -193,6 +193,9 @@ export class Overview {
     return this.query(`topk(${MAX_ROWS}, count by (cluster, team, workload, state) (${unexcused}))`);
   }
 
+  /** Returns the time of the last training step of each workload whose steps have stopped. */
+  stoppedWorkloads = () => this.query("max by (cluster, team, workload) (varve:run_stop_timestamp_seconds)");
+
   /** Returns all firing alerts, for when the GPUs are few enough. */
   alerts = async () => (await this.query(this.firing())).map((s) => s.labels);
 

@@ -39,6 +39,7 @@ export interface Evidence {
   counts: Sample[];
   examples: Sample[];
   waiting: Sample[];
+  stopped: Sample[];
   incomplete: Sample[];
   muted(alert: Labels): Muted | undefined;
 }
@@ -85,7 +86,8 @@ function ofGroups(gpus: GPU[], level: "rack" | "node", what: string, severity: S
 }
 
 /** Returns the symptoms that the model shows at once, which can be long before an alert fires. */
-function observe({ gpus, hot, waiting, incomplete }: Evidence): Symptom[] {
+function observe({ gpus, hot, waiting, stopped, incomplete }: Evidence): Symptom[] {
+  const lastSteps = new Map(stopped.map((s) => [subjectKey(s.labels), s.value]));
   const isSilent = (g: GPU) => g.faults.length === 1 && g.faults[0].labels.reason === "missing";
   const isFaulty = (g: GPU) => g.faults.length > 0 && !isSilent(g);
   const isHot = (g: GPU) => !g.faults.length && hot.has(g.labels.uuid);
@@ -102,6 +104,7 @@ function observe({ gpus, hot, waiting, incomplete }: Evidence): Symptom[] {
     ...waiting.map(({ labels }): Symptom => ({
       labels,
       text: states[labels.state as State],
+      since: labels.state === "stalled" ? lastSteps.get(subjectKey(labels)) : undefined,
       reportedBy: reporters[labels.state],
       severity: "warning",
     })),

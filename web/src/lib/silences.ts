@@ -41,11 +41,20 @@ export async function loadSilences(api: Client): Promise<SilenceList> {
   return { silences, muted };
 }
 
-/** Returns the names of Varve's alerting rules, and the labels of their pending and firing alerts. */
+export type Rule = { name: string; file: string; annotations?: Labels; alerts?: { labels: Labels }[] };
+
+/** A built-in rule names its subject in its annotations. The alerts of any other rule may have any labels. */
+export function canConcern({ annotations = {}, file }: Rule, { uuid, node }: Labels) {
+  const ofPlace = node ? /\$labels\.node\b/ : /\$labels\.(node|rack)\b/;
+  const mention = uuid ? /\$labels\.(gpu|uuid)\b/ : ofPlace;
+  return file !== "built-in" || Object.values(annotations).some((text) => mention.test(text));
+}
+
+/** Returns Varve's alerting rules, and the labels of their pending and firing alerts. */
 export async function loadAlertingRules(api: Client) {
-  type Response = { groups: { rules: { name: string; alerts?: { labels: Labels }[] }[] }[] };
-  const rules = (await api.get<Response>("rules", { type: "alert" })).groups.flatMap((g) => g.rules);
-  return { names: rules.map((r) => r.name).sort(), active: rules.flatMap((r) => r.alerts ?? []).map((a) => a.labels) };
+  const { groups } = await api.get<{ groups: { file: string; rules: Rule[] }[] }>("rules", { type: "alert" });
+  const all = groups.flatMap(({ file, rules }) => rules.map((rule) => ({ ...rule, file })));
+  return { all, active: all.flatMap((r) => r.alerts ?? []).map((a) => a.labels) };
 }
 
 /** The firing alerts that Prometheus has sent; see ruler/api/external.go. */

@@ -98,7 +98,7 @@ export async function loadSpans(api: Client, records: Records, window: Window, o
 }
 
 /** Returns matchers that select at least the series of some pieces. */
-function commonLabels(pieces: Piece[]): Matchers {
+export function commonLabels(pieces: { labels: Labels }[]): Matchers {
   const common: Matchers = {};
   for (const name of Object.keys(pieces[0].labels)) {
     const values = [...new Set(pieces.map((p) => p.labels[name]))];

@@ -90,6 +90,7 @@ function Costs({ failure: { id, cluster, window, losses, record, downtime } }: {
   const visibleStates = Object.entries(lostStates).filter(([state]) => record || state !== "unavailable");
   const price = param("price");
   const load = useLoad((api) => loadCost(api, "gpu_seconds", { cluster, failure: id }, window, price), [window, price]);
+  const whatCounts = "only while the node was out of service or a GPU was down";
   return (
     <Loaded load={load} what="the cost">
       {({ prices, cost }) => (
@@ -101,7 +102,7 @@ function Costs({ failure: { id, cluster, window, losses, record, downtime } }: {
               detail={Number.isNaN(cost) ? "A GPU model has no price" : markEstimate(`${currency} that no team pays`)}
             />
           )}
-          {record && <Tile label="Downtime" value={format(downtime, "duration")} detail="of the node or a GPU" />}
+          {record && <Tile label="Downtime" value={format(downtime, "duration")} detail={whatCounts} />}
           <Tile label="Lost" value={format(hours(losses))} detail="GPU-hours" />
           {visibleStates.map(([state, title]) => (
             <Tile label={title} color={state} value={format(hoursIn(state, losses))} detail="GPU-hours" />
