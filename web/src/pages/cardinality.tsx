@@ -82,7 +82,7 @@ export function Cardinality({ head, maxSeries }: { head: Load<HeadStatus>; maxSe
             <div class="grid">
               <Card
                 title="Series by metric"
-                note={`The largest metrics, refreshed every ${formatDuration(interval)}. Choose one to see which of its labels grow.`}
+                note={`The largest metrics, refreshed every ${formatDuration(interval)}. Choose one for its labels.`}
                 actions={actions}
                 wide
               >
