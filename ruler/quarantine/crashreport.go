@@ -6,7 +6,6 @@ import (
 	"os"
 	"path/filepath"
 	"runtime/debug"
-	"strings"
 )
 
 // crashReportFile, in the data directory, receives a copy of the runtime's output if the process crashes.
@@ -31,13 +30,6 @@ func (g *Guard) TrackCrashes(ctx context.Context, dir string) error {
 	}
 	g.ReportCrash(ctx, report)
 	if err := file.Truncate(0); err != nil {
-		return err
-	}
-
-	// The rule group is a pprof label of its goroutines. Tracebacks print labels only with this setting, which go:debug
-	// directives do not accept.
-	godebug := strings.TrimPrefix(os.Getenv("GODEBUG")+",tracebacklabels=1", ",")
-	if err := os.Setenv("GODEBUG", godebug); err != nil {
 		return err
 	}
 	return debug.SetCrashOutput(file, debug.CrashOptions{})

@@ -12,7 +12,6 @@ import (
 )
 
 func TestCrashReportIsReadOnce(t *testing.T) {
-	t.Setenv("GODEBUG", os.Getenv("GODEBUG")) // TrackCrashes changes it.
 	defer func() { require.NoError(t, debug.SetCrashOutput(nil, debug.CrashOptions{})) }()
 	dir := t.TempDir()
 	path := filepath.Join(dir, "crash-report")

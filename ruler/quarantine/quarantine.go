@@ -145,7 +145,8 @@ var (
 	// firstGoroutine matches a crash report up to the end of the stack of the goroutine that crashed.
 	// Its submatch is the rest of that goroutine's header line, which has the pprof labels that Recover has set.
 	firstGoroutine = regexp.MustCompile(`(?ms)\A.*?^goroutine \d+ [^\n]*\[running([^\n]*)\n.*?(?:\n\n|\z)`)
-	groupLabel     = regexp.MustCompile(`"` + crashLabel + `": "([^" ]+) ([0-9a-f]+)"`)
+	// The report may be from a build of Go 1.26, which puts the name of a label in quotes.
+	groupLabel = regexp.MustCompile(crashLabel + `"?: "([^" ]+) ([0-9a-f]+)"`)
 	// bystander matches the crashes that hit whichever goroutine is running: a signal from outside, or a lack of memory.
 	bystander = regexp.MustCompile(`(?m)^SIG(QUIT|ABRT|TRAP)|^runtime\.\(\*mheap\)\.`)
 )
@@ -164,8 +165,8 @@ func blame(report []byte) (id, version string, found bool) {
 }
 
 // ReportCrash quarantines the group, if any, that caused the previous process to crash. report is what that process
-// wrote to debug.SetCrashOutput with GODEBUG=tracebacklabels=1. It must be called before any group runs, and as early
-// as possible, so that other rulers find the record when they take over.
+// wrote to debug.SetCrashOutput. It must be called before any group runs, and as early as possible, so that other
+// rulers find the record when they take over.
 func (g *Guard) ReportCrash(ctx context.Context, report []byte) {
 	id, version, found := blame(report)
 	if !found {

@@ -169,8 +169,6 @@ func TestFatalErrorQuarantinesGroup(t *testing.T) {
 		file, err := os.Create(os.Getenv("VARVE_TEST_REPORT"))
 		require.NoError(t, err)
 		require.NoError(t, debug.SetCrashOutput(file, debug.CrashOptions{}))
-		// Tracebacks then include the pprof labels of goroutines, by which ReportCrash identifies the group.
-		t.Setenv("GODEBUG", "tracebacklabels=1")
 		rulertest.Simulate(t, func(_ *testing.T, w *rulertest.World) {
 			w.OnBomb(func(context.Context) {
 				crashes[kind].crash()
