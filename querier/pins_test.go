@@ -161,7 +161,7 @@ func TestRolledBackCatalogReachesUser(t *testing.T) {
 	const message = "catalog of tenant " + testTenant + " was rolled back"
 	check := func() {
 		old := s.Query("count_over_time(x[1d])", base+2*hour)
-		require.Equal(t, http.StatusServiceUnavailable, old.Code)
+		require.Equal(t, http.StatusInternalServerError, old.Code)
 		require.Contains(t, old.Error, message)
 		require.Contains(t, s.Get("/api/v1/labels", nil).Error, message)
 		recent := s.Query("count(x)", base+2*hour)
