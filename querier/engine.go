@@ -112,6 +112,8 @@ func (e engine) newPrometheusQuery(
 	ctx context.Context, data storage.Queryable, prepared plan.Query,
 ) (promql.Query, *parser.EvalStmt, error) {
 	opts := promql.NewPrometheusQueryOpts(false, prepared.LookbackDelta, &prepared.StartTimestamps)
+	// A cancellation is left to Exec, which reports its reason.
+	ctx = context.WithoutCancel(ctx)
 	q, err := e.prometheus.NewRangeQuery(ctx, data, opts, prepared.Text, prepared.Start, prepared.End, prepared.Interval)
 	if err != nil {
 		return nil, nil, err
