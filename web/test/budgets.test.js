@@ -183,9 +183,12 @@ uiTest("a finding leads to the quotas and their moves", { path: `capacity?${NOVE
 
   await page.setViewportSize({ width: 390, height: 800 });
   for (const title of ["From", "To"]) {
-    const cell = page.locator(`td[data-title="${title}"]`);
-    const label = () => cell.evaluate((td) => getComputedStyle(td, "::before").content);
-    await eventually(async () => assert.match(await label(), new RegExp(title))); // The table has to measure itself.
+    // A table that fits has its header, and one that has turned into cards has a label in each cell.
+    const labelOf = (td) =>
+      td.closest(".cards")
+        ? getComputedStyle(td, "::before").content
+        : td.closest("table").rows[0].cells[td.cellIndex].innerText;
+    assert.match(await page.locator(`td[data-title="${title}"]`).evaluate(labelOf), new RegExp(title));
   }
 });
 
