@@ -78,7 +78,7 @@ func describeUnreliable(
 ) (notes []string, _ error) {
 	// The shares belong to no team, but a team's failures are as unreliable as those of its cluster.
 	s.Team = ""
-	s.PerGPU = false
+	s.Restrict(tenant.Restriction{})
 	rd := tally.NewReader(tenant.Unrestrict(ctx), query)
 	var shares tally.Amounts
 	by := []string{"cluster"}
@@ -95,9 +95,13 @@ func describeUnreliable(
 		if cluster != "" {
 			subject += fmt.Sprintf(" in cluster %q", cluster)
 		}
+		part := fmt.Sprintf("%.0f%%", 100*share.Value)
+		if s.Restriction != "" { // The share is that of all GPUs in the cluster.
+			part = "some"
+		}
 		notes = append(notes, fmt.Sprintf("%s is unreliable, because no scheduler reported the state of the nodes for "+
-			"%.0f%% of the GPU time. It lacks the crashes that stopped no job on another node. "+
-			"Send the metrics of Kubernetes or Slurm that varve gpu metrics lists.", subject, 100*share.Value))
+			"%s of the GPU time. It lacks the crashes that stopped no job on another node. "+
+			"Send the metrics of Kubernetes or Slurm that varve gpu metrics lists.", subject, part))
 	}
 	slices.Sort(notes)
 	return notes, nil

@@ -9,6 +9,7 @@ import (
 
 	"github.com/varvedb/varve/gpu/failure"
 	"github.com/varvedb/varve/gpu/ledger"
+	"github.com/varvedb/varve/gpu/run"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
@@ -30,6 +31,9 @@ var origins = []struct {
 	{"failures recentFailures failureRate", failure.MetricFailedParts, hardwareLabels},
 	{"fragmentation", ledger.StrandedSeconds, "cluster model"},
 	{"energy energyCost", ledger.TeamJoules, ""},
+	{"utilization smActivity tensorActivity", ledger.TeamActiveSeconds, ""},
+	{"peakMemory", ledger.TeamMemoryBytes, ""},
+	{"goodput meanWait interruptionRate", run.TeamSeconds, ""},
 }
 
 // hiddenFigures returns the IDs of the figures whose series the credential or the choice of a team rules out.
@@ -43,7 +47,8 @@ func (r *Request) hiddenFigures(restriction tenant.Restriction) (ids []string) {
 			mayHaveLabel := hasOwner || slices.Contains(strings.Fields(o.labels), m.Name)
 			return !mayHaveLabel && !m.Matches("")
 		}
-		if (r.Team != "" && !hasOwner) || slices.ContainsFunc(restriction.Matchers, rulesOut) {
+		isForbidden := slices.ContainsFunc(restriction.Matchers, rulesOut) || len(r.UncheckedLabels(o.metric)) > 0
+		if (r.Team != "" && !hasOwner) || isForbidden {
 			ids = append(ids, strings.Fields(o.figures)...)
 		}
 	}

@@ -141,7 +141,7 @@ const (
 func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, error) {
 	// A credential that cannot see the recorded sums gets its report from the series of the individual GPUs.
 	restriction := tenant.RestrictionFromContext(ctx)
-	r.PerGPU = tally.HidesSums(restriction)
+	r.Restrict(restriction)
 	d, err := r.read(ctx, query)
 	if err != nil {
 		return nil, err

@@ -387,7 +387,7 @@ func (bk Book) visibleProducts(ctx context.Context, query rules.QueryFunc, model
 		return products, nil
 	}
 	// If the restriction needs a label that the sums by team lack, such as user, read the series of each GPU instead.
-	bk.PerGPU = tally.HidesSums(restriction)
+	bk.Restrict(restriction)
 	var seconds tally.Amounts
 	rd := tally.NewReader(ctx, query)
 	rd.StartInstant(&seconds, bk.Total(ledger.TeamSeconds, []string{"cluster", "model"}), bk.End)

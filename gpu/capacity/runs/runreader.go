@@ -93,7 +93,7 @@ func List(
 	ctx context.Context, bkt objstore.Bucket, query rules.QueryFunc, book billing.Book, opts Options, limit int,
 ) (*Page, error) {
 	req := request{Book: book, runs: opts, limit: limit}
-	req.PerGPU = tally.HidesSums(tenant.RestrictionFromContext(ctx))
+	req.Restrict(tenant.RestrictionFromContext(ctx))
 	runs, warnings, err := req.findRuns(ctx, query)
 	if err != nil {
 		return nil, err

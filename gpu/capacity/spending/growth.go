@@ -36,7 +36,7 @@ func ReadGrowth(
 	if len(teams) == 0 { // The matcher would select the time without a team.
 		return nil, nil, nil
 	}
-	book.PerGPU = tally.HidesSums(tenant.RestrictionFromContext(ctx))
+	book.Restrict(tenant.RestrictionFromContext(ctx))
 	expr := book.SumOver(ledger.WorkloadSeconds, GrowthWindow, []string{"cluster", "team", "workload", "model"},
 		tally.IsOneOf("team", teams), tally.InState(tally.ChargedStates...))
 	var before, after tally.Amounts

@@ -7,6 +7,7 @@ import (
 
 	"github.com/prometheus/prometheus/model/labels"
 
+	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/tenant"
 )
@@ -23,7 +24,7 @@ func WholeTeams(
 		return func(team string) bool { return rules.Selector(matchers).Matches(labels.FromStrings("team", team)) }, nil
 	}
 	// The sums by team cannot tell whether they include, for example, the time of a user who is ruled out.
-	if slices.ContainsFunc(matchers, func(m *labels.Matcher) bool { return IsFinerThanTeam(m.Name) }) {
+	if slices.ContainsFunc(matchers, func(m *labels.Matcher) bool { return sumLacks(ledger.TeamSeconds, m.Name) }) {
 		return func(string) bool { return false }, nil
 	}
 

@@ -9,11 +9,11 @@ import (
 	"time"
 
 	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/series"
-	"github.com/varvedb/varve/pkg/tenant"
 )
 
 // Scope is the part of a tenant's ledger that a request covers.
@@ -31,8 +31,10 @@ type Scope struct {
 	Tenant  string
 	// Restriction is the selector to which the credential is restricted, if any.
 	Restriction string
-	// PerGPU selects the series of GPUs in place of their sums by team or workload; see HidesSums.
+	// PerGPU selects the series of GPUs in place of their sums by team or workload; see Restrict.
 	PerGPU bool
+
+	restricted []string // The labels that the credential's matchers name.
 }
 
 const (
@@ -58,25 +60,6 @@ func (s *Scope) Span() Span { return Span{s.Start, s.End} }
 
 // SeesSubset reports whether the request sees only some of the fleet.
 func (s *Scope) SeesSubset() bool { return s.Restriction != "" || s.Team != "" }
-
-// HidesSums reports whether a restriction rules out the sums by team, or names a label that they lack, such as user.
-// The sums match {user!="ann"}, but they include that user's time.
-func HidesSums(r tenant.Restriction) bool {
-	for _, m := range r.Matchers {
-		switch {
-		case m.Name == model.MetricNameLabel && !m.Matches(ledger.TeamSeconds):
-			return true
-		case IsFinerThanTeam(m.Name):
-			return true
-		}
-	}
-	return false
-}
-
-// IsFinerThanTeam reports whether the ledger's series of GPUs have a label, but their sums by team lack it.
-func IsFinerThanTeam(label string) bool {
-	return slices.Contains([]string{"rack", "node", "gpu", "uuid", "workload", "user"}, label)
-}
 
 // HistoryEnd is the end of the last whole day.
 func (s *Scope) HistoryEnd() time.Time { return PeriodStart(s.AsOf, "day") }
@@ -129,6 +112,10 @@ func (s *Scope) Selector(metric string, matchers ...string) string {
 	if s.Team != "" && metric != ledger.RecordedSeconds {
 		matchers = append(slices.Clip(matchers), fmt.Sprintf("team=%q", s.Team))
 	}
+	// The sum lacks these labels, so requiring them selects nothing.
+	for _, label := range s.UncheckedLabels(metric) {
+		matchers = append(slices.Clip(matchers), labels.MustNewMatcher(labels.MatchNotEqual, label, "").String())
+	}
 	metric = s.Metric(metric)
 	if len(matchers) == 0 {
 		return metric
@@ -138,7 +125,7 @@ func (s *Scope) Selector(metric string, matchers ...string) string {
 
 // Metric returns the metric that the request reads in place of the given one.
 func (s *Scope) Metric(name string) string {
-	// The credential is restricted by a label that the recorded sums may lack, such as user; see HidesSums.
+	// The credential is restricted by a label that the recorded sums may lack, such as user; see Restrict.
 	if s.PerGPU {
 		return finestMetric.Replace(name)
 	}
