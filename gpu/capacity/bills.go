@@ -16,9 +16,12 @@ func (b builder) months() *Table {
 	all := map[string]tally.Amounts{}
 	corrections := map[string]tally.Amounts{}
 	status := b.MonthStatus(b.charges)
+	keyOf := func(c *billing.Charge, team string) string {
+		return strings.Join([]string{c.Month, status[c.Month], team}, tally.KeySeparator)
+	}
 	for _, c := range b.charges.All {
-		for team, seconds := range c.Seconds.Where("state", tally.ChargedStates...).Groups("team") {
-			key := strings.Join([]string{c.Month, status[c.Month], team}, tally.KeySeparator)
+		for team, seconds := range b.chosen(c.Seconds).Where("state", tally.ChargedStates...).Groups("team") {
+			key := keyOf(c, team)
 			all[key] = append(all[key], seconds...)
 			if c.IsCorrection {
 				corrections[key] = append(corrections[key], seconds...)
@@ -26,7 +29,15 @@ func (b builder) months() *Table {
 		}
 	}
 
-	measures := append(b.ifPriced(costOf("cost", "Cost", all), costOf("corrected", "Of which corrections", corrections)),
+	cost := costOf("cost", "Cost", all)
+	if b.department != "" { // A part of a bill must not be rounded by itself.
+		billed := map[string]float64{}
+		for _, d := range b.chosenDebts() {
+			billed[keyOf(d.Charge, d.Team)] += d.Cost
+		}
+		cost.value = func(key string) float64 { return tally.RoundMoney(billed[key]) }
+	}
+	measures := append(b.ifPriced(cost, costOf("corrected", "Of which corrections", corrections)),
 		hoursOf("charged", "Charged", all))
 	by := []string{"month", "status", "team"}
 	t := table("months", "Teams by month", by, keys(all), measures, measures[0])
@@ -36,10 +47,11 @@ func (b builder) months() *Table {
 }
 
 // asBilled makes a measure of each team's cost add up rounded bills. Within one month, a team has a single bill, which
-// keeps its fractions of a cent in JSON, as in the table of months.
+// keeps its fractions of a cent in JSON, as in the table of months, unless a department has only a part of it.
 func (b builder) asBilled(cost measure) measure {
-	if all := b.charges.All; len(all) > 0 && all[0].Month != all[len(all)-1].Month {
-		cost.value = billedBy(b.charges.Debts, "team")
+	all := b.charges.All
+	if spansMonths := len(all) > 0 && all[0].Month != all[len(all)-1].Month; spansMonths || b.department != "" {
+		cost.value = billedBy(b.chosenDebts(), "team")
 	}
 	return cost
 }
@@ -125,7 +137,7 @@ func magnitudeOf(m measure) measure {
 func (b builder) correctedSeconds() (seconds tally.Amounts) {
 	for _, c := range b.charges.All {
 		if c.IsCorrection {
-			seconds = append(seconds, c.Seconds.Where("state", tally.ChargedStates...)...)
+			seconds = append(seconds, b.chosen(c.Seconds).Where("state", tally.ChargedStates...)...)
 		}
 	}
 	return seconds

@@ -62,10 +62,9 @@ func (r *Request) checkDepartment() error {
 		return nil
 	case r.Restriction != "":
 		return series.Errorf(series.Invalid, "this credential is restricted, so it cannot see a department")
-	case !slices.Contains(known, r.department):
-		return series.Errorf(series.Invalid, "the organization file has no department %.80q, but only %q",
-			r.department, known)
-	case r.Team != "" && r.PayerAt(r.Team, last).Department != r.department:
+	case r.department != noDepartment && !slices.Contains(known, r.department):
+		return unknownDepartment(r.department, known)
+	case r.Team != "" && !r.isChosen(r.PayerAt(r.Team, last).Department):
 		return series.Errorf(series.Invalid, "the team %.80q is not in the department %.80q", r.Team, r.department)
 	}
 	return nil
@@ -126,9 +125,7 @@ func (h *Handler) reportOfBudgets(ctx context.Context, req Request) (*Report, er
 // addAccounts adds the finding and the table of budgets, and returns the table.
 func (r *Report) addAccounts(req Request, overview *spending.Overview) *Table {
 	accounts := slices.Concat(byUrgency(overview.Departments), byUrgency(overview.Teams))
-	if req.department != "" {
-		accounts = slices.DeleteFunc(accounts, func(a spending.Account) bool { return a.Department != req.department })
-	}
+	accounts = slices.DeleteFunc(accounts, func(a spending.Account) bool { return !req.isChosen(a.Department) })
 	if f := r.budgetFinding(accounts); f.Answer != "" {
 		r.Findings = slices.Insert(r.Findings, 0, f)
 	}

@@ -234,7 +234,8 @@ func TestBudgetsInEachFormat(t *testing.T) {
 		"table=budgets&currency=USD":    "budgets are in EUR",
 		"table=budgets&team=x":          "the ledger has no team",
 		"table=budgets&department=x":    "has no department",
-		"table=teams&department=x":      "department does not apply to the table teams",
+		"table=users&department=x":      "department does not apply to the table users",
+		"table=growth&department=none":  "other than none",
 		"table=growth":                  "needs a team or a department",
 		"table=growth&department=sales": "has no department",
 	} {

@@ -1,12 +1,19 @@
 package capacity
 
 import (
+	"cmp"
+	"errors"
+	"fmt"
+	"maps"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/varvedb/varve/gpu/capacity/billing"
 	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/gpu/ledger"
+	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/series"
 )
 
 // The IDs of the tables that need an organization file.
@@ -14,6 +21,15 @@ const (
 	departmentsTable = "departments"
 	chargebackTable  = "chargeback"
 )
+
+// noDepartment stands for the teams without a department. The organization file allows no department this name.
+const noDepartment = "none"
+
+// tablesOfBills are the tables of the usual queries that can be limited to a department.
+var tablesOfBills = []string{departmentsTable, chargebackTable, "teams", "months", "corrections", focusTable}
+
+// figuresOfWholeTeams are not read by day, so they cannot be divided among the departments of a team that has moved.
+var figuresOfWholeTeams = strings.Fields("utilization smActivity tensorActivity peakMemory energy energyCost")
 
 var placementLabels = []string{billing.DepartmentLabel, billing.CostCenterLabel}
 
@@ -42,15 +58,15 @@ func (t *Table) showsDepartments() bool {
 // byPlacement is like the table of teams, for labels that only the charges have. Nobody owes the time without a team,
 // so the table leaves it out.
 func (b builder) byPlacement(id string, by ...string) *Table {
-	used := allocated(ofTeams(b.data.teams), by)
-	debts := b.charges.Debts.OfTeams()
+	used := allocated(ofTeams(b.chosen(b.data.teams)), by)
+	debts := b.chosenDebts().OfTeams()
 	cost := measure{Column: Column{ID: "cost", Title: "Cost", Unit: unitCurrency}, value: billedBy(debts, by...)}
 	corrections := correctionsOf(ofTeams(b.correctedSeconds()), by...)
 	measures := slices.Concat(b.ifPriced(cost), b.allocation(ledger.TeamSeconds, by, used), corrections)
 	for i := range measures {
 		measures[i].Query = "" // The ledger has no departments.
 	}
-	rows := keysOfEither(used, allocated(ofTeams(b.charges.Owed), by))
+	rows := keysOfEither(used, allocated(ofTeams(b.chosen(b.charges.Owed)), by))
 	return table(id, titleOf(id), by, rows, measures, measures[0])
 }
 
@@ -93,7 +109,81 @@ func listPlacements(seconds tally.Amounts, label string) string {
 		}
 	}
 	if i := slices.Index(values, ""); i >= 0 && len(values) > 1 {
-		values[i] = "none"
+		values[i] = noDepartment
 	}
 	return strings.Join(values, ", ")
+}
+
+// isChosen reports whether the request covers a department, which is "" for the teams without one.
+func (r *Request) isChosen(department string) bool {
+	return r.department == "" || r.department == cmp.Or(department, noDepartment)
+}
+
+// covers is like isChosen for time that may lack a team. Such time is in no department, not even in noDepartment.
+func (r *Request) covers(team, department string) bool {
+	return r.isChosen(department) && (team != "" || r.department == "")
+}
+
+// chosen returns the amounts of the request's department. They must be from the charges, which have that label.
+func (r *Request) chosen(seconds tally.Amounts) tally.Amounts {
+	isOfOther := func(x tally.Amount) bool { return !r.covers(x.Get("team"), x.Get(billing.DepartmentLabel)) }
+	return slices.DeleteFunc(slices.Clone(seconds), isOfOther)
+}
+
+// chosenDebts returns the debts of the request's department, which has its cents of the bill of a team that has moved.
+func (b builder) chosenDebts() billing.Debts {
+	isOfOther := func(d *billing.Debt) bool { return !b.covers(d.Team, d.Department) }
+	return slices.DeleteFunc(slices.Clone(b.charges.Debts), isOfOther)
+}
+
+// checkDepartmentOfBills returns an error for an unknown department, which must not look like a bill of 0.
+func (b builder) checkDepartmentOfBills() error {
+	if !b.IsOrganized() {
+		return errors.New("a department needs entries for this tenant in --capacity.organization-file")
+	}
+	// A restricted credential may not learn which departments exist.
+	if b.department == noDepartment || b.Restriction != "" {
+		return nil
+	}
+	known := keys(slices.Concat(b.charges.Owed, b.charges.Used).Groups(billing.DepartmentLabel))
+	for _, at := range []time.Time{b.Start, b.End.Add(-time.Nanosecond), b.Now} {
+		known = slices.AppendSeq(known, maps.Keys(b.DepartmentsAt(at)))
+	}
+	if slices.Contains(known, b.department) {
+		return nil
+	}
+	return unknownDepartment(b.department, known)
+}
+
+func unknownDepartment(name string, known []string) error {
+	known = slices.Compact(slices.Sorted(slices.Values(known)))
+	known = slices.DeleteFunc(known, func(name string) bool { return name == "" })
+	return series.Errorf(series.Invalid, "the organization file has no department %.80q, but only %q", name, known)
+}
+
+// limitToDepartment removes from a report on one of tablesOfBills whatever is not about the request's department.
+func (b builder) limitToDepartment(r *Report) error {
+	if err := b.checkDepartmentOfBills(); err != nil {
+		return err
+	}
+	t := r.Tables[0]
+	b.keepDepartment(t)
+	for i := range t.Columns {
+		t.Columns[i].Query = "" // The ledger has no departments.
+	}
+	r.Findings, r.Summary, r.Forecasts = []Finding{}, []Figure{}, []Forecast{}
+	r.blank(figuresOfWholeTeams)
+	if t.ID == "teams" {
+		t.Note += " Efficiency and energy are blank, because they are not known by department."
+	}
+	r.Notes = slices.Insert(r.Notes, 0, fmt.Sprintf("The table is limited to %s. Any other notes are not.",
+		describeDepartment(b.department)))
+	return nil
+}
+
+func describeDepartment(name string) string {
+	if name == noDepartment {
+		return "the teams without a department"
+	}
+	return "the department " + cliutil.Printable(name)
 }

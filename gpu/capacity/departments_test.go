@@ -143,6 +143,84 @@ func TestDepartments(t *testing.T) {
 	require.Equal(t, []string{"sales|16", "x|2", "|20"}, c.rows(ofMarch+"departments", "department cost"))
 }
 
+func TestBillsOfOneDepartment(t *testing.T) {
+	c := newCompanyWithMove(t)
+	c.book(0, 1, 1, "state=busy")
+	c.during(0, 1, 3600, ledger.TotalSeconds, "state=busy")
+	c.during(0, 1, 3.6e6, ledger.TeamJoules, "team=ants")
+	check := func(t *testing.T) {
+		for department, want := range map[string][]string{
+			"research": {"ants|6", "bees|20"}, "products": {"ants|10"}, "none": {"cats|2"},
+		} {
+			of := "department=" + department + "&" + ofMarch
+			for _, table := range []string{"chargeback", "teams", "months"} {
+				require.Equal(t, want, c.rows(of+table, "team cost"), of+table)
+			}
+			require.Equal(t, want, c.rows(of+"focus", "x_Team BilledCost"), of)
+		}
+		require.Equal(t, []string{"research|26"}, c.rows(ofMarch+"departments&department=research", "department cost"))
+		require.Equal(t, []string{"|2"}, c.rows(ofMarch+"departments&department=none", "department cost"))
+		require.Equal(t, []string{"ants|5|0||products"},
+			c.rows(ofMarch+"teams&department=products", "team busy blocked energy department"))
+
+		page := fetchData[Report](t, c.server, "/?"+ofMarch+"chargeback&department=research&limit=1&offset=1")
+		require.Equal(t, []string{"ants | 6"}, page.lines("chargeback", "team cost"))
+		require.Equal(t, 2, page.Tables[0].TotalRows)
+		require.Empty(t, page.Summary)
+		require.Empty(t, page.Findings)
+		require.Empty(t, page.Forecasts)
+	}
+	t.Run("open", check)
+	t.Run("budgets of the teams without a department", func(t *testing.T) {
+		require.Equal(t, []string{"|cats"}, c.rows(ofMarch+"budgets&department=none", "department team"))
+	})
+	t.Run("refusals", func(t *testing.T) {
+		for params, want := range map[string]string{
+			"department=research":                         "does not apply to a report without a table",
+			"department=research&table=correction-totals": "does not apply to the table correction-totals",
+			"department=secret&table=chargeback":          "has no department",
+		} {
+			require.Contains(t, c.post("/?range=2026-03&"+params, http.StatusBadRequest), want)
+		}
+	})
+	t.Run("a restricted credential cannot tell which departments exist", func(t *testing.T) {
+		bees := company{store: c.store, server: c.server, restriction: []*labels.Matcher{ofTeam("bees")}}
+		require.Equal(t, []string{"bees|20"}, bees.rows(ofMarch+"chargeback&department=research", "team cost"))
+		for _, department := range []string{"products", "unknown"} {
+			require.Empty(t, bees.rows(ofMarch+"chargeback&department="+department, "team cost"))
+		}
+	})
+
+	c.post(ClosePath+"?month=2026-03&force=true", http.StatusOK)
+	c.organize(rewritten)
+	t.Run("closed, with a file that was edited backward", check)
+	t.Run("corrections", func(t *testing.T) {
+		c.use(21, 24, "ants", "idle")
+		c.use(2, 3, "cats", "idle")
+		c.use(3, 4, "cats", "blocked")
+		for department, want := range map[string]string{"research": "ants|2", "products": "ants|4", "none": "cats|2"} {
+			of := "department=" + department + "&" + ofApril
+			require.Equal(t, []string{want}, c.rows(of+"corrections", "team cost"), of)
+			require.Equal(t, []string{want}, c.rows(of+"teams", "team corrected"), of)
+		}
+	})
+}
+
+// Each half of the bill of 0.67 would by itself be rounded to 0.33.
+func TestDepartmentKeepsItsOddCent(t *testing.T) {
+	c := newCompany(t, 0.334, withMove)
+	c.use(0, 1, "ants", "busy")
+	c.use(30, 31, "ants", "busy")
+	require.Equal(t, []string{"products|0.34", "research|0.33"}, c.rows(ofMarch+"chargeback", "department cost"))
+	for department, want := range map[string]string{"products": "0.34", "research": "0.33"} {
+		for table, column := range map[string]string{
+			"departments": "cost", "chargeback": "cost", "teams": "cost", "months": "cost", "focus": "BilledCost",
+		} {
+			require.Equal(t, []string{want}, c.rows(ofMarch+table+"&department="+department, column), table)
+		}
+	}
+}
+
 func TestBillingCorrectionsKeepTheirDepartments(t *testing.T) {
 	c := newCompanyWithMove(t)
 	c.use(50, 54, "ants", "busy")

@@ -16,6 +16,8 @@ const growthTable = "growth"
 func (h *Handler) reportOfGrowth(ctx context.Context, req Request) (*Report, error) {
 	teams := []string{req.Team}
 	switch {
+	case req.department == noDepartment:
+		return nil, series.Errorf(series.Invalid, "the table growth needs a team or a department other than none")
 	case req.department != "":
 		teams = req.DepartmentsAt(req.End.Add(-time.Nanosecond))[req.department]
 	case req.Team == "":

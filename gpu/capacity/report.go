@@ -182,16 +182,8 @@ func Build(ctx context.Context, query rules.QueryFunc, r Request) (*Report, erro
 	report.Findings = b.findings(report)
 
 	if r.Table != "" {
-		t, err := b.only(report.Tables)
-		if err == nil {
-			err = r.arrange(t)
-		}
-		if err != nil {
+		if err := b.limitToTable(report); err != nil {
 			return nil, series.Errorf(series.Invalid, "%w", err)
-		}
-		report.Tables = []*Table{t}
-		if t.showsDepartments() {
-			report.Notes = append(report.Notes, d.charges.UnlistedNotes()...)
 		}
 	}
 	for _, t := range report.Tables {
@@ -218,6 +210,24 @@ func (r *Request) emptyReport(of tally.Span, asOf time.Time, notes []string) *Re
 type builder struct {
 	*Request
 	*data
+}
+
+// limitToTable keeps only the table that the request names, with the rows that it chooses, in their order.
+func (b builder) limitToTable(report *Report) error {
+	t, err := b.only(report.Tables)
+	if err != nil {
+		return err
+	}
+	report.Tables = []*Table{t}
+	if t.showsDepartments() {
+		report.Notes = append(report.Notes, b.charges.UnlistedNotes()...)
+	}
+	if b.department != "" {
+		if err := b.limitToDepartment(report); err != nil {
+			return err
+		}
+	}
+	return b.arrange(t)
 }
 
 // only returns the table that the request names.
@@ -437,8 +447,8 @@ func (b builder) teams() *Table {
 	by := []string{"team"}
 	more := slices.Concat(b.efficiency(b.teamUsage, teamUsage, by...), b.energyMeasures(by),
 		correctionsOf(b.correctedSeconds(), by...))
-	owed := allocated(b.charges.Owed, by)
-	t := b.owners("teams", ledger.TeamSeconds, by, allocated(b.data.teams, by), owed, more...)
+	owed := allocated(b.chosen(b.charges.Owed), by)
+	t := b.owners("teams", ledger.TeamSeconds, by, allocated(b.chosen(b.data.teams), by), owed, more...)
 	t.Note = "Teams pay for busy, idle and stalled time, and waste the last two. The operator carries blocked time."
 	if slices.ContainsFunc(t.Rows, func(row []any) bool { return row[0] == "" }) {
 		t.Note += " The row without a team has the time that no exporter attributes to one, and the energy of free GPUs."

@@ -55,7 +55,7 @@ type Request struct {
 	isBrief     bool // Show only the findings and the main totals.
 	runs        runs.Options
 	purchase    purchase.Options
-	department  string // It limits the tables budgets and growth.
+	department  string // Empty for all, or noDepartment for the teams without one.
 }
 
 // shows reports whether the rows of a table are part of the answer.
@@ -145,7 +145,7 @@ func (r *Request) refuseIgnored(params url.Values) error {
 		"limit sort period energy_price":    isList,
 		"order offset search":               isList && r.Table != "",
 		"user state namespace workload run": r.Table == runsTable,
-		"department":                        isOfBudgets,
+		"department":                        isOfBudgets || slices.Contains(tablesOfBills, r.Table),
 		"date share purchase_price":         r.Table == purchaseTable,
 	}
 	subject := "the table " + r.Table

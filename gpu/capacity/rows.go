@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/varvedb/varve/gpu/capacity/billing"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -17,6 +18,27 @@ func (r *Request) hasOwnOrder(table string) bool {
 
 func (t *Table) indexOf(column string) int {
 	return slices.IndexFunc(t.Columns, func(c Column) bool { return c.ID == column })
+}
+
+// keepDepartment drops the rows of other departments from a table that breaks down bills. It rounds the money first,
+// because the dropped rows decide which of a bill's rows get its odd cents. The other tables of bills are built from
+// only the department's amounts; see Request.chosen.
+func (r *Request) keepDepartment(t *Table) {
+	if billColumns[t.ID] == nil {
+		return
+	}
+	for i := range t.Columns {
+		for k, cell := range t.roundedColumn(i) {
+			t.Rows[k][i] = cell
+		}
+	}
+	t.Rows = slices.DeleteFunc(t.Rows, func(row []any) bool {
+		rec := t.record(row)
+		if t.ID == focusTable {
+			return !r.covers(rec.text("SubAccountId"), rec.text("x_Department"))
+		}
+		return rec.text("payer") != "team" || !r.covers(rec.text("team"), rec.text(billing.DepartmentLabel))
+	})
 }
 
 // arrange searches and sorts the rows of the requested table. Equal rows keep their order, so pages do not overlap.

@@ -28,7 +28,7 @@ type capacityCmd struct {
 	Cluster  string           `placeholder:"NAME" help:"Report on one cluster only."`
 	Team     string           `placeholder:"NAME" help:"Report on one team only."`
 
-	Department string `placeholder:"NAME" help:"Limit the tables budgets and growth to one department."`
+	Department string `placeholder:"NAME" help:"Limit --table to one department, or with none to the teams without one. It applies to departments, chargeback, teams, months, corrections, focus, budgets and growth."`
 
 	Sort string `placeholder:"NAME" help:"Order of teams, users and workloads: waste, which is the default, or cost. With --table, also any of its columns, the largest first. Order of runs: start, which is the default, duration, gpus, wait, interruptions, goodput or cost."`
 
