@@ -12,7 +12,6 @@ import (
 	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/gpu/failure"
 	"github.com/varvedb/varve/gpu/ledger"
-	"github.com/varvedb/varve/gpu/run"
 	"github.com/varvedb/varve/pkg/rules"
 )
 
@@ -24,7 +23,7 @@ type data struct {
 	teams, energy, users, workloads, racks, stranded tally.Amounts
 	// The number of all workloads. The field workloads may have only the top-ranked ones; see readWorkloads.
 	workloadCount            tally.Amounts
-	jobNames                 tally.Amounts // Of Slurm jobs, whose workload is only a number.
+	jobNames, otherJobNames  jobNames // For the table workloads, and for the other tables.
 	teamUsage, workloadUsage usage
 	candidates               candidates
 	failureData
@@ -124,7 +123,10 @@ func (r *Request) read(ctx context.Context, query rules.QueryFunc) (*data, error
 		r.SetPrices(seconds, time.Unix(hour, 0))
 	}
 	d.outageEnds = slices.Clone(d.outages)
-	return d, r.completeFailures(ctx, query, d)
+	if err := r.completeFailures(ctx, query, d); err != nil {
+		return nil, err
+	}
+	return d, r.readOtherJobNames(ctx, query, d)
 }
 
 // maxUnranked is the most workloads that are read for a table that shows fewer.
@@ -164,10 +166,11 @@ func (r *Request) readWorkloads(rd *tally.Reader, d *data) error {
 	if err := r.readUsage(rd, &d.workloadUsage, workloadUsage, byWorkload, named...); err != nil {
 		return err
 	}
-	names := r.Peak(run.MetricInfo, []string{"cluster", "workload", "job_name"}, append(named, `job_name!=""`)...)
-	if err := rd.Instant(&d.jobNames, names, r.End); err != nil {
+	var names tally.Amounts
+	if err := rd.Instant(&names, jobNamesQuery(&r.Scope, named...), r.End); err != nil {
 		return err
 	}
+	d.jobNames = names.Groups(byJob...)
 	by := append(slices.Clip(byWorkload), "user", "model", "state")
 	return r.ReadPriced(rd, &d.workloads, metric, by, append(named, allocated)...)
 }

@@ -183,6 +183,9 @@ func (r *Request) timingOfLosses(f listedFailure) (timing, bool) {
 	return timing{Span: s}, len(f.holders) > 0 || !isOnlySilence
 }
 
+// workloads returns the amounts whose labels name the workloads that the failure has hit.
+func (f listedFailure) workloads() tally.Amounts { return slices.Concat(f.losses, f.holders) }
+
 // isOfWorkload reports whether an operator has declared the failure for a workload, so that no node has failed.
 func (f listedFailure) isOfWorkload() bool {
 	return f.node == "" && f.records.List("source") == failure.OperatorSource
@@ -208,11 +211,7 @@ func (r *Request) completeFailures(ctx context.Context, query rules.QueryFunc, d
 	}
 
 	d.nodeFailures = r.listFailures(d.failureData)
-	whole := r.Span()
-	for _, f := range d.nodeFailures {
-		// A failure's first step books the interval before it.
-		whole = whole.Union(tally.Span{Start: f.Start.Add(-time.Second), End: f.End}.WholeHours())
-	}
+	whole := r.spanOfFailures(d.nodeFailures)
 	var inRange, total, holders tally.Amounts
 	by := []string{"failure"}
 	rd = tally.NewReader(ctx, query, d.warnings...)
@@ -232,6 +231,16 @@ func (r *Request) completeFailures(ctx context.Context, query rules.QueryFunc, d
 		d.nodeFailures[i].holders = holdersByID[f.id]
 	}
 	return nil
+}
+
+// spanOfFailures widens the range to the whole of some failures.
+func (r *Request) spanOfFailures(failures []listedFailure) tally.Span {
+	whole := r.Span()
+	for _, f := range failures {
+		// A failure's first step books the interval before it.
+		whole = whole.Union(tally.Span{Start: f.Start.Add(-time.Second), End: f.End}.WholeHours())
+	}
+	return whole
 }
 
 // followToEnd updates the ends of the failures or outages that outlast the range. ends holds the peaks of their metric
@@ -280,7 +289,7 @@ func (b builder) failureTotals() []measure {
 func (b builder) failureCosts() *Table {
 	groups := map[string]tally.Amounts{}
 	downtime := map[string]float64{}
-	var rows []string
+	var rows, named []string
 	for _, incident := range b.rankedIncidents() {
 		for i, f := range incident {
 			part := ""
@@ -288,11 +297,12 @@ func (b builder) failureCosts() *Table {
 				part = fmt.Sprintf("%d of %d", i+1, len(incident))
 			}
 			gpus := slices.Concat(f.records, f.losses).List("gpu")
-			jobs := slices.Concat(f.losses, f.holders)
+			jobs := f.workloads()
 			row := append(f.cells(), part, f.cluster, f.node, gpus, f.records.List("reason"), f.records.List("source"),
 				jobs.List("team"), jobs.List("workload"), f.id, f.incident)
 			key := strings.Join(row, tally.KeySeparator)
 			rows = append(rows, key)
+			named = append(named, b.otherJobNames.list(jobs))
 			groups[key] = f.losses
 			downtime[key] = b.downtime[f.id].Sum() / 3600
 		}
@@ -313,6 +323,10 @@ func (b builder) failureCosts() *Table {
 	}
 	by := strings.Fields("from to status part cluster node gpu reasons sources team workload id incident")
 	t := tableInOrder("failures", "Cost of each failure", by, rows, measures)
+	t.Columns = append(t.Columns, Column{ID: "jobs", Title: "Jobs"})
+	for k, row := range t.Rows {
+		t.Rows[k] = append(row, named[k])
+	}
 	t.Warnings = b.unreliable
 	t.Note = "GPUs of a node that fail together count once. Failures with one cause that begin within two minutes are " +
 		"parts of one incident. Blocked GPUs are those of the workload that waited, and unavailable ones were drained " +

@@ -37,11 +37,12 @@ func (h *Handler) reportOfGrowth(ctx context.Context, req Request) (*Report, err
 	}
 
 	byKey := map[string]spending.Growth{}
-	var rows []string
+	var rows, workloads []string
 	for _, g := range growths {
 		key := strings.Join([]string{g.Cluster, g.Team, g.Workload}, tally.KeySeparator)
 		byKey[key] = g
 		rows = append(rows, key)
+		workloads = append(workloads, g.Workload)
 	}
 	column := func(id, title, unit string, value func(spending.Growth) float64) measure {
 		return measure{Column{ID: id, Title: title, Unit: unit}, func(key string) float64 { return value(byKey[key]) }}
@@ -58,8 +59,12 @@ func (h *Handler) reportOfGrowth(ctx context.Context, req Request) (*Report, err
 	t.TotalRows, t.IsEstimate = len(t.Rows), req.IsEstimate
 
 	req.Start = req.End.Add(-2 * spending.GrowthWindow)
+	names, err := readJobNames(ctx, h.opts.Query, req.Scope, workloads)
+	if err != nil {
+		return nil, err
+	}
 	report := req.emptyReport(req.Span(), req.End, append(req.DescribeEstimate(), warnings...))
 	report.ProvisionalFrom = req.FirstProvisional(req.Start, req.End)
-	report.Tables = []*Table{t}
+	report.Tables = []*Table{names.addColumn(t)}
 	return report, nil
 }

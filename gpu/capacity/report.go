@@ -466,12 +466,11 @@ func (b builder) workloads() *Table {
 	efficiency := b.efficiency(b.workloadUsage, workloadUsage, byWorkload...)
 	used := allocated(b.data.workloads, byWorkload)
 	t := b.owners("workloads", ledger.WorkloadSeconds, byWorkload, used, used, efficiency...)
-	byJob := []string{"cluster", "workload"}
-	names := b.jobNames.Groups(byJob...)
+	b.jobNames.addColumn(t)
 	for k, row := range t.Rows {
-		t.Rows[k] = append(row, names[t.keyOf(row, byJob)].List("job_name"), used[t.keyOf(row, byWorkload)].List("user"))
+		t.Rows[k] = append(row, used[t.keyOf(row, byWorkload)].List("user"))
 	}
-	t.Columns = append(t.Columns, Column{ID: "name", Title: "Name"}, Column{ID: "user", Title: "User"})
+	t.Columns = append(t.Columns, Column{ID: "user", Title: "User"})
 	// Only the top workloads may have been read, so their number comes from a separate query.
 	t.TotalRows = int(b.workloadCount.Sum())
 	return t

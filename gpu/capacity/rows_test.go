@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/gpu/capacity/runs"
+	"github.com/varvedb/varve/gpu/failure"
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/gpu/run"
 )
@@ -57,6 +58,49 @@ func TestRowsOfTable(t *testing.T) {
 		require.Equal(t, []string{"west | docking | bob", "east | Protein-finetune | ada"},
 			report.lines("workloads", "cluster name user"))
 	})
+}
+
+func TestTablesNameSlurmJobs(t *testing.T) {
+	s := newStore(t)
+	const job = "cluster=east team=bio model=H100 workload=48230 "
+	s.during(0, 30, 1, run.MetricInfo, job+"job_name=protein-finetune")
+	s.during(0, 30, 1, run.MetricInfo, "cluster=west workload=48230 job_name=docking")
+	s.book(0, 30, 1, job+"state=busy")
+	s.during(0, 30, 1e6, tokensMetric, job)
+	s.during(0, 30, 3600, ledger.WorkloadMeasuredSeconds, job+"reading=utilization")
+	s.during(0, 30, 60, ledger.WorkloadActiveSeconds, job+"reading=utilization")
+	s.during(0, 30, 1<<30, ledger.WorkloadMemoryBytes, job)
+	s.during(0, 30, 3600, ledger.WorkloadOversizedSeconds, job+"held=7g.80gb fits=1g.10gb")
+
+	id := s.fail(2, 8, "cluster=east node=n1 reason=xid")
+	s.book(2, 8, 7, job+"state=blocked failed_node=n1"+id)
+	s.book(2, 8, 1, "cluster=east node=n1 team=web workload=serve state=unhealthy"+id)
+	s.book(2, 8, 1, "cluster=east state=unavailable failed_node=n1"+id)
+	s.during(2, 3, 1, failure.MetricWorkloads, "cluster=east team=geo workload=7"+id)
+	s.during(0, 3, 1, run.MetricInfo, "cluster=east team=geo workload=7 job_name=crashed")
+	s.fail(10, 11, "cluster=east node=n2 reason=fan")
+	h := s.handler(Settings{}, afterHours(30))
+
+	for _, table := range []string{oversizedTable, tokensTable, growthTable} {
+		t.Run(table, func(t *testing.T) {
+			report := fetchData[Report](t, h, "/?team=bio&table="+table)
+			require.Equal(t, []string{"48230 | protein-finetune"}, report.lines(table, "workload name"))
+		})
+	}
+	const all = "48230, 7, serve | protein-finetune (48230), crashed (7), serve"
+	for _, c := range []struct {
+		name, params string
+		want         []string
+	}{
+		{"failures", "", []string{all, "- | -"}},
+		{"search", "table=failures&search=Protein-finetune+(48230)", []string{all}},
+		{"job that ended before the range", "start=2026-03-30T05:00:00Z&end=2026-03-30T06:00:00Z", []string{all}},
+		{"one team", "team=bio", []string{"48230 | protein-finetune (48230)"}},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			require.Equal(t, c.want, fetchData[Report](t, h, "/?"+c.params).lines("failures", "workload jobs"))
+		})
+	}
 }
 
 // The cheaper a workload is, the more it wastes. Each cost is shared by ten workloads, so pages end within ties.

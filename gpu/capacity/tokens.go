@@ -53,5 +53,5 @@ func (b builder) tokenCosts() *Table {
 	t := table(tokensTable, "Cost and energy per million tokens", byWorkload, keys(tokens), measures, millions)
 	t.Note = "These are the tokens that a workload trained on or generated. Only the time in which it reported its " +
 		"throughput counts, even if that was zero."
-	return t
+	return b.otherJobNames.addColumn(t)
 }

@@ -187,5 +187,5 @@ func (b builder) oversized() *Table {
 	if c.isTruncated {
 		t.Note += fmt.Sprintf(" Only the %d longest-running workloads were examined; the CSV covers all.", maxUnranked)
 	}
-	return t
+	return b.otherJobNames.addColumn(t)
 }
