@@ -1,5 +1,5 @@
 import type { ComponentProps } from "preact";
-import { useEffect, useRef, useState } from "preact/hooks";
+import { useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
 import { zoneName } from "../lib/format";
 import { modelUUID } from "../lib/model";
 import { type Texts, hasWords, isSearchParam, wordsOf } from "../lib/search";
@@ -152,20 +152,29 @@ interface FieldProps {
   onChange(value: string): void;
 }
 
-/** An input that reports its value on Enter, on losing focus, or when a date is picked. */
+/** An input that reports a text on Enter or on losing focus, and a date whenever it is complete. */
 export function Field({ label, value, type = "text", placeholder, suggestions, onChange }: FieldProps) {
   const ref = useRef<HTMLInputElement>(null);
-  useEffect(() => {
-    const input = ref.current!;
-    if (input.value !== value) input.value = value;
+  // A date that is being typed passes through others, which the page may adjust, as it does those in the future. So
+  // the field keeps its text until the user leaves either the field or the URL that the typing has led to.
+  const typedURL = useRef("");
+  const markTyped = () => (typedURL.current = location.href);
+  useLayoutEffect(() => {
+    if (typedURL.current !== location.href) ref.current!.value = value;
   }, [value]);
+  const leave = () => {
+    typedURL.current = "";
+    ref.current!.value = value;
+  };
   const list = suggestions && `${label.replaceAll(" ", "-")}-list`;
   const report = () => {
     const input = ref.current!;
     // While a year is being typed, it is 2, 20 and 202. The attribute min makes those dates invalid.
     if (type === "text" || input.validity.valid) onChange(input.value);
+    if (typedURL.current) markTyped();
   };
-  const attributes = { type: type as "text", min: type === "date" ? "2000-01-01" : "2000-01-01T00:00", list };
+  const ofDate = { min: type === "date" ? "2000-01-01" : "2000-01-01T00:00", onKeyDown: markTyped, onBlur: leave };
+  const attributes = { type: type as "text", list, ...(type === "text" ? {} : ofDate) };
   return (
     <>
       <input ref={ref} aria-label={label} title={label} placeholder={placeholder} onChange={report} {...attributes} />

@@ -98,7 +98,9 @@ export function createEditor(host: HTMLElement, doc: string, run: () => void, on
       EditorView.updateListener.of(({ docChanged }) => docChanged && onEdit(text())),
     ],
   });
-  if (!doc) view.focus();
+  // The editor's code arrives late, when the user may already be typing elsewhere.
+  const isTypingElsewhere = document.activeElement?.matches("input, select, textarea");
+  if (!doc && !isTypingElsewhere) view.focus();
   const text = (): string => view.state.doc.toString();
   return {
     text,

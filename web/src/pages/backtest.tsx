@@ -1,4 +1,4 @@
-import { useEffect, useState } from "preact/hooks";
+import { useLayoutEffect, useState } from "preact/hooks";
 import { Select } from "../components/controls";
 import { Card, LabelList, Loaded } from "../components/layout";
 import { Strip } from "../components/strip";
@@ -36,7 +36,7 @@ export function Backtest() {
   const range = parseDuration(param("range")) || 7 * DAY;
   const [text, setText] = useState(file || example);
   const [runs, setRuns] = useState(0);
-  useEffect(() => setText(file || example), [file]);
+  useLayoutEffect(() => setText(file || example), [file]);
   const submit = (event: SubmitEvent) => {
     event.preventDefault();
     setParams({ rules: text });
