@@ -151,7 +151,7 @@ export function Loaded<T>({ load, what, edited, children }: LoadedProps<T>) {
   const isMarked = edited || outdated;
   const notices = warnings.filter((w) => !isUnheard(w)).map((warning) => <Notice tone="warning">{warning}</Notice>);
   const content = () => {
-    if (error && !loading) return <LoadError {...{ error, what }} onRetry={load.retry} />;
+    if (error) return <LoadError {...{ error, what }} onRetry={load.retry} />;
     return data === undefined ? <div class="skeleton" /> : children(data);
   };
   return (

@@ -195,6 +195,7 @@ export class Client {
 export interface Load<T> {
   /** The latest result. It stays while the next one loads, so that views do not flicker. */
   data?: T;
+  /** Why the latest run has failed. It stays while the same view is loaded again. */
   error?: Error & { status?: number };
   warnings: string[];
   loading: boolean;
@@ -207,14 +208,18 @@ export interface Load<T> {
 type Outcome<T> = Pick<Load<T>, "data" | "error" | "warnings"> & { key?: string; url?: string };
 
 /**
- * Runs load whenever the JSON form of its inputs changes, and cancels the previous run. A slow load can pass
- * incomplete results to preview, which are shown until there is a complete one.
+ * Runs load whenever the JSON form of its inputs changes. Only a change of the URL cancels a run. Any other new inputs,
+ * such as a later time, wait for it, because a load that is slower than the page's refresh would otherwise never end.
+ * A slow load can pass incomplete results to preview, which are shown until there is a complete one.
  */
 export function useLoad<T>(load: (api: Client, preview: (data: T) => void) => Promise<T>, inputs: unknown[]): Load<T> {
   const [attempt, setAttempt] = useState(0);
   const [state, setState] = useState<Outcome<T>>({ warnings: [] });
-  const key = JSON.stringify([inputs, attempt]);
   const url = location.href;
+  const run = useRef<Pick<Outcome<T>, "key" | "url">>({});
+  const isRunningForURL = run.current.key !== state.key && run.current.url === url;
+  if (!isRunningForURL) run.current = { key: JSON.stringify([inputs, attempt]), url };
+  const { key } = run.current;
   useEffect(() => {
     const controller = new AbortController();
     const api = new Client(controller.signal);
@@ -238,8 +243,10 @@ export function useLoad<T>(load: (api: Client, preview: (data: T) => void) => Pr
   // A change of the URL that needs no new load, such as opening a section, leaves the result current.
   const settledURL = useRef(url);
   if (!loading) settledURL.current = url;
-  const outdated = loading && state.data !== undefined && state.url !== url && settledURL.current !== url;
-  return { ...state, loading, outdated, retry: () => setAttempt((n) => n + 1) };
+  const isOfEarlierURL = loading && state.url !== url && settledURL.current !== url;
+  const outdated = isOfEarlierURL && state.data !== undefined;
+  const error = isOfEarlierURL ? undefined : state.error;
+  return { ...state, error, loading, outdated, retry: () => setAttempt((n) => n + 1) };
 }
 
 export const escapeRegex = (text: string) => text.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&");

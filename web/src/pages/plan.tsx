@@ -23,7 +23,7 @@ export function Plan() {
     </label>
   );
   // Unlike a failure, a refusal is an answer, which a retry would not change.
-  const refusal = !load.loading && load.error?.status === 400 ? load.error.message : "";
+  const refusal = load.error?.status === 400 ? load.error.message : "";
   return (
     <>
       <div class="controls plan">
