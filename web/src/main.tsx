@@ -1,5 +1,6 @@
 import { type FunctionComponent, render } from "preact";
 import { useEffect, useErrorBoundary, useState } from "preact/hooks";
+import { BadTimes } from "./components/badtimes";
 import { Field, IconButton, Search, SearchNotice } from "./components/controls";
 import { moveThroughResults } from "./components/found";
 import { Loaded, Notice, UnheardAlerts } from "./components/layout";
@@ -51,6 +52,8 @@ const menu = {
 };
 /** The entries of the menu for pages that have none, unless that is the fleet. */
 const sections: Record<string, string> = { workload: "jobs", team: "capacity", runbook: "alerts" };
+/** These pages pass their times to the API, which also takes dates and named periods, and reports any error. */
+const reportPages = ["capacity", "team"];
 
 function App() {
   useLocation();
@@ -112,6 +115,7 @@ function Page({ session }: { session: Session }) {
     <SessionContext value={session}>
       {!session.matchers.length && <UnheardAlerts />}
       <SearchNotice />
+      {!reportPages.includes(currentPage()) && <BadTimes />}
       <SilencesProvider>
         <Content />
       </SilencesProvider>

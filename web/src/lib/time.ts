@@ -90,8 +90,21 @@ export function useNow(interval = MINUTE) {
   return now;
 }
 
-/** Returns a parameter that holds Unix seconds, unless it is absent or invalid. */
-export const timeParam = (name: string) => (/^\d{1,10}$/.test(param(name)) ? Number(param(name)) : undefined);
+const UNIX_SECONDS = /^\d{1,10}(\.\d+)?$/;
+const RFC_3339 = /^\d{4}-\d\d-\d\d[T ]\d\d:\d\d(:\d\d(\.\d+)?)?(Z|[+-]\d\d:\d\d)$/;
+
+/** Parses a time in either of the API's forms to whole seconds. It returns undefined if the text is invalid. */
+export function parseInstant(text: string) {
+  if (UNIX_SECONDS.test(text)) return Math.floor(Number(text));
+  const time = RFC_3339.test(text) ? parseTime(text.replace(" ", "T")) : NaN;
+  return time >= 0 ? Math.floor(time) : undefined;
+}
+
+/** Is like parseInstant, but also takes a time in UTC without a zone, as Prometheus' URLs have it. */
+export const parseQueryTime = (text: string) => parseInstant(text) ?? parseInstant(`${text}Z`);
+
+/** Returns a parameter that holds a time, unless it is absent or invalid. */
+export const timeParam = (name: string) => parseInstant(param(name));
 
 /** Returns the window in the parameters end and range or start, with steps no finer than the GPU model's. */
 export function useWindow(defaultRange = 6 * HOUR, refresh = MINUTE) {

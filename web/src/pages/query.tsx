@@ -13,7 +13,7 @@ import {
   formatDuration,
   makeWindow,
   parseDuration,
-  parseTime,
+  parseQueryTime,
 } from "../lib/time";
 import { type Params, param, setParams } from "../lib/url";
 import { GraphView, PlanView, TableView } from "./queryresult";
@@ -69,8 +69,7 @@ function QueryPanel({ prefix, onRemove }: { prefix: string; onRemove?(): void })
   const tab = parseTab(get("tab"));
   const stacked = get("display_mode") === "stacked" || get("stacked") === "1";
   const [now, setNow] = useState(clock);
-  const endText = get("end_input") || get("moment_input");
-  const end = parseTime(`${endText.replace(" ", "T").replace(/Z$/, "")}Z`) || undefined;
+  const end = parseQueryTime(get("end_input") || get("moment_input"));
   const automatic = makeWindow(parseDuration(get("range_input")) || HOUR, end, now);
   const stepText = get("res_step") || get("step_input");
   const { step = automatic.step, problem } = parseStep(stepText, automatic.range);
