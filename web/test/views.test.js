@@ -120,6 +120,58 @@ uiTest("a refresh outdates nothing", { path: "runbook" }, async (page) => {
   release();
 });
 
+uiTest("a load that is slower than the refresh gets to end", { path: "runbook" }, async (page) => {
+  const held = [];
+  await page.route("**/api/v1/rules", (route) => held.push(route));
+  await page.clock.install();
+  await page.goto("./alerts?tab=rules");
+  await eventually(() => assert.equal(held.length, 1));
+  await page.clock.runFor(61_000);
+  await held[0].continue();
+  await card(page, "fans").waitFor();
+  await eventually(() => assert.equal(held.length, 2)); // One more load makes up for both refreshes.
+  await held[1].continue();
+});
+
+uiTest("a time in the address is either shown or named as ignored", { path: "runbook" }, async (page) => {
+  const end = new Date((now - 600) * 1000).toISOString();
+  for (const text of [end, `${now - 600}.5`]) {
+    await page.goto(`./?tenant=fleet&range=1h&end=${text}`);
+    await settlesAt(page, () => page.getByRole("slider", { name: "Time" }).getAttribute("max"), `${now - 600}`);
+    assert.equal(await alert(page).count(), 0);
+  }
+  for (const [path, ignored] of [
+    ["gpu?uuid=g0&", `end=${now * 1000}`],
+    ["jobs?", "start=2026-11-30T14:05"],
+    ["?", "at=yesterday"],
+    ["alerts?tab=history&", "range=1.5h"],
+    ["graph?g0.expr=1&", "g0.end_input=30.11.2026"],
+    ["graph?g0.expr=1&", "g0.range_input=<b>1</b>"],
+  ]) {
+    await page.goto(`./${path}${ignored}`);
+    await shows(alert(page), `This page ignores “${ignored}” in its address. The value must be`);
+  }
+  await button(page, "6h").click();
+  await settlesAt(page, () => alert(page).count(), 0);
+});
+
+uiTest("the arrow keys read a chart", { path: "runbook", timezoneId: "UTC" }, async (page) => {
+  const query = { "g0.expr": "time() - 1800 * 1000 * 1000", "g0.end_input": 1_800_000_600, "g0.range_input": "10m" };
+  await page.goto(`./graph?${new URLSearchParams({ ...query, "g0.step_input": "1m" })}`);
+  await settled(page);
+  for (const [key, text] of [
+    ["ArrowLeft", /08:10:00.*600$/],
+    ["ArrowLeft", /08:09:00.*540$/],
+    ["Home", /08:00:00.*0$/],
+    ["ArrowRight", /08:01:00.*60$/],
+  ]) {
+    await page.getByRole("img", { name: "Chart" }).press(key);
+    await shows(page.getByRole("tooltip"), text);
+  }
+  await page.keyboard.press("Tab");
+  await page.getByRole("tooltip").waitFor({ state: "detached" });
+});
+
 const ruleFile = (expr) => `groups: [{name: g, rules: [{alert: A, expr: ${expr}}]}]`;
 
 uiTest("a backtest is of its text, and names a misspelled metric", { path: "alerts?tab=backtest" }, async (page) => {
@@ -180,6 +232,8 @@ uiTest("a verdict that waits for a backfill has replaced nothing yet", { path: "
 });
 
 uiTest("a custom range includes its last day", { path: "capacity?start=2025-11-20", locale: "en-US" }, async (page) => {
+  // On a slow computer, the next key arrives before the page has drawn the result of the previous one.
+  await (await page.context().newCDPSession(page)).send("Emulation.setCPUThrottlingRate", { rate: 4 });
   await page.getByLabel("First day").pressSequentially("12012025");
   await page.getByLabel("Last day").pressSequentially("12312025");
   await shows(page.locator(".subtitle"), "Dec 1, 2025 to Dec 31, 2025");
@@ -188,6 +242,20 @@ uiTest("a custom range includes its last day", { path: "capacity?start=2025-11-2
 
   await page.goto(`./capacity?timezone=UTC&start=${Date.UTC(2025, 11, 1) / 1000}&end=${Date.UTC(2026, 0, 1) / 1000}`);
   await settlesAt(page, () => page.getByLabel("Last day").inputValue(), "2025-12-31");
+});
+
+uiTest("a date keeps the keys that are typed into it", { path: "runbook", locale: "en-US" }, async (page) => {
+  await page.clock.setFixedTime(Date.UTC(2026, 0, 8, 6));
+  const loadEditor = await hold(page, /\/editor[^/]*\.js/);
+  await page.goto("./graph?g0.end_input=2026-01-05 06:00:00");
+  const end = page.getByLabel("End time");
+  await end.pressSequentially("12"); // December 2026 is in the future, so the page turns to the present.
+  loadEditor();
+  await page.locator(".cm-content").waitFor();
+  await page.keyboard.type("242025");
+  await settlesAt(page, () => param(page, "g0.end_input"), "2025-12-24 06:00:00");
+  await page.goBack();
+  await settlesAt(page, () => end.inputValue(), "2026-01-08T11:30");
 });
 
 async function signIn(page, token) {

@@ -7,6 +7,7 @@ import { type Unit, dateFormat, format, formatDate, zoneName } from "../lib/form
 import { clamp, groupBy, max, min } from "../lib/math";
 import { category, cssValue, useTheme } from "../lib/theme";
 import { DAY, HOUR, MINUTE, type SetWindow, clock } from "../lib/time";
+import { hideCursor, moveCursor } from "./keys";
 import { Empty, Swatch, Tooltip, useWidth } from "./layout";
 import { selectByTouch } from "./touch";
 
@@ -65,6 +66,7 @@ export function Chart(props: ChartProps) {
 
 function Plot(props: ChartProps) {
   const ref = useRef<HTMLDivElement>(null);
+  const drawn = useRef<uPlot>(undefined);
   const width = useWidth(ref);
   const theme = useTheme();
   const [only, setOnly] = useState<string>();
@@ -87,7 +89,9 @@ function Plot(props: ChartProps) {
         const { idx, left = -1, top = -1 } = u.cursor;
         const box = u.over.getBoundingClientRect();
         const at = { index: idx!, x: box.left + left, y: box.top + top, value: u.posToVal(top, "y") };
-        setCursor(idx == null || left < 0 || !u.over.matches(":hover") ? undefined : at);
+        // Charts that share an axis also share the cursor, but only the one in use has a tooltip.
+        const isInUse = u.over.matches(":hover") || u.root.matches(":focus-visible > *");
+        setCursor(idx == null || left < 0 || !isInUse ? undefined : at);
       },
     ];
     options.hooks!.setSelect = [
@@ -99,6 +103,7 @@ function Plot(props: ChartProps) {
       },
     ];
     const plot = new uPlot(options, data, ref.current!);
+    drawn.current = plot;
     if (props.onZoom) selectByTouch(plot);
     return () => {
       plot.destroy();
@@ -108,7 +113,15 @@ function Plot(props: ChartProps) {
 
   return (
     <div class="chart">
-      <div ref={ref} role="img" aria-label="Chart" style={{ height: `${props.height ?? 190}px` }} />
+      <div
+        ref={ref}
+        tabIndex={0}
+        role="img"
+        aria-label="Chart"
+        style={{ height: `${props.height ?? 190}px` }}
+        onKeyDown={(event) => drawn.current && moveCursor(drawn.current, event)}
+        onBlur={() => hideCursor(drawn.current)}
+      />
       {cursor && props.times[cursor.index] && (
         <Tooltip x={cursor.x} y={cursor.y}>
           <b>{(props.days ? formatDate : formatInstant)(props.times[cursor.index])}</b>

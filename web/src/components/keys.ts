@@ -1,0 +1,29 @@
+// Lets the keyboard move the cursor of a chart. uPlot knows only the mouse.
+import type uPlot from "uplot";
+import { clamp } from "../lib/math";
+
+/** How many steps each key moves the cursor. */
+const distances: Record<string, number | undefined> = {
+  ArrowLeft: -1,
+  ArrowRight: 1,
+  PageUp: -20,
+  PageDown: 20,
+  Home: -Infinity,
+  End: Infinity,
+};
+
+export const hideCursor = (plot?: uPlot) => plot?.setCursor({ left: -1, top: -1 });
+
+/** Moves the cursor among the times at which some line has a value. A hidden one appears at the last of them. */
+export function moveCursor(plot: uPlot, event: KeyboardEvent) {
+  if (event.key === "Escape") hideCursor(plot);
+  const distance = distances[event.key];
+  if (!distance || event.altKey) return;
+  event.preventDefault();
+  const [times, ...lines] = plot.data;
+  const stops = [...times.keys()].filter((i) => lines.some((values) => values[i] != null));
+  const current = stops.indexOf(plot.cursor.idx ?? -1);
+  const next = clamp((current < 0 ? stops.length : current) + distance, 0, stops.length - 1);
+  // Of too many lines, the tooltip has those nearest to the cursor, which at the top are the highest.
+  plot.setCursor({ left: plot.valToPos(times[stops[next]], "x"), top: 0 });
+}
