@@ -30,7 +30,7 @@ const runbook = "guides/gpu-alerts.md"
 const notBuiltPage = `<!doctype html>
 <html lang="en"><meta name="color-scheme" content="light dark"><title>Varve</title>
 <h1>Varve is running without its web UI</h1>
-<p>To build the UI, install <a href="https://nodejs.org">Node.js</a> 20 or later, and run <code>make build</code>.</p>
+<p>To build the UI, install <a href="https://nodejs.org">Node.js</a> 26 or later, and run <code>make build</code>.</p>
 <p>The API works without it. Send samples to <code>/api/v1/write</code>, and add this address to Grafana as a
 Prometheus data source.</p>
 </html>
