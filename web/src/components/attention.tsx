@@ -9,6 +9,7 @@ import { useSilences } from "../lib/silences";
 import { formatAge } from "../lib/time";
 import { href } from "../lib/url";
 import { Badge, Card, Loaded } from "./layout";
+import { Shortened, wantsAllRows } from "./lists";
 import { clusterColumn } from "./panels";
 import { ExternalNote, SilenceButton, SilenceNote } from "./silences";
 import { type Column, Table } from "./table";
@@ -24,21 +25,25 @@ interface Moment {
   live: boolean;
 }
 
+export const wantsAllProblems = () => wantsAllRows("attention") || wantsAllRows("silenced");
+
 /** Lists what has an alert or a fault, is stuck, or is close to a temperature limit. */
 export function Attention({ troubled, filter, time, live }: Moment & { troubled: Troubled; filter: Filter }) {
   const restricted = useSession().matchers.length > 0;
   const { muted: mutedNow, load: silences } = useSilences();
   const muted = live ? mutedNow : () => undefined; // Today's silence must not hide yesterday's problem.
+  const wantsAll = wantsAllProblems();
+  const maxAlerts = wantsAll ? Infinity : MAX_ALERTS;
   // A query cannot tell which alerts are silenced, so it must return enough to leave some others.
-  const limit = MAX_ALERTS + Math.min(MAX_ROWS, Math.max(USUAL_SILENCES, silences.data?.muted.size ?? 0));
+  const limit = maxAlerts + Math.min(MAX_ROWS, Math.max(USUAL_SILENCES, silences.data?.muted.size ?? 0));
   const load = useLoad(
     async (api) => {
       const overview = new Overview(api, filter, time, restricted);
       const [alerts, waiting, stopped, incomplete, nodes] = await Promise.all([
         overview.alertSummary(limit),
-        overview.waitingWorkloads(),
+        overview.waitingWorkloads(wantsAll),
         overview.stoppedWorkloads(),
-        overview.incompleteNodes(),
+        overview.incompleteNodes(wantsAll),
         loadNodeStatus(api, { cluster: filter.cluster }, time),
       ]);
       return { ...alerts, waiting, stopped, incomplete, nodes };
@@ -47,13 +52,21 @@ export function Attention({ troubled, filter, time, live }: Moment & { troubled:
   );
   const title = live ? "Needs attention" : `Problems at ${formatTime(time)}`;
   return (
-    <Card title={title} note={troubled.data?.more ? `Only ${MAX_ROWS} of the GPUs are listed.` : undefined}>
+    <Card title={title}>
       <Loaded load={troubled} what="the faults and temperature limits">
         {(gpus) => (
           <Loaded load={load} what="the alerts">
-            {({ nodes, ...found }) => (
-              <Problems problems={findProblems({ ...gpus, ...found, muted })} {...{ nodes, time, live, restricted }} />
-            )}
+            {({ nodes, ...found }) => {
+              const problems = findProblems({ ...gpus, ...found, muted }, maxAlerts);
+              const hasFullQuery = gpus.more || [found.waiting, found.incomplete].some((l) => l.length === MAX_ROWS);
+              const isShortened = !wantsAll && (hasFullQuery || problems.some((p) => p.more));
+              return (
+                <>
+                  {isShortened && <Shortened id="attention" text="These are only the first problems of some kinds." />}
+                  <Problems {...{ problems, nodes, time, live, restricted }} />
+                </>
+              );
+            }}
           </Loaded>
         )}
       </Loaded>

@@ -1,9 +1,10 @@
-// What surrounds the rows of a list: its pages, and the reason why it has no rows.
+// What surrounds the rows of a list: its pages, the way to all of its rows, and the reason why it has none.
 import { useSession } from "../lib/api";
 import { formatSpan, plural } from "../lib/format";
 import { isSearchParam } from "../lib/search";
 import type { Window } from "../lib/time";
 import { param, setParams } from "../lib/url";
+import { orderOf } from "./table";
 import { impliedTenant } from "./tenant";
 
 /** Turns the pages of a list. The parameter name holds the number of rows before the page. */
@@ -31,6 +32,20 @@ export function Pager({ name, size, total, noun }: { name: string; size: number;
     </div>
   );
 }
+
+/**
+ * Reports whether a table that usually gets only the first rows of a query needs all of them: on request, or to be
+ * sorted in another order. PromQL cannot page, because topk breaks ties arbitrarily.
+ */
+export const wantsAllRows = (id: string) => Boolean(param(`all.${id}`) || orderOf(id).title);
+
+/** Says which rows such a table has, and offers the others. */
+export const Shortened = ({ id, text }: { id: string; text: string }) => (
+  <div class="controls">
+    <span class="muted">{text}</span>
+    <button onClick={() => setParams({ [`all.${id}`]: 1 })}>List all</button>
+  </div>
+);
 
 export const PAST_THE_END = "The list ends before this page.";
 

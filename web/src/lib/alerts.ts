@@ -86,8 +86,8 @@ export function formatLength({ start, startedBefore, end, ongoing, activeNow, ma
 /** The longest range in which the alerts of many GPUs are first read by the hour, and not by the day. */
 const MAX_HOURS = 750;
 
-/** The most distinct alerts of one severity in the history of the fleet. */
-const MAX_FLEET_ALERTS = 300;
+/** The most distinct alerts of one severity in the history of the fleet, unless all are wanted. */
+export const MAX_FLEET_ALERTS = 300;
 
 /** Returns the words of a search for alerts, and the names of the labels in which to look for them. */
 export async function alertSearch(api: Client, typed: string[], window: Window) {
@@ -104,8 +104,9 @@ export async function alertSearch(api: Client, typed: string[], window: Window) 
 }
 
 /** Returns the episodes of all alerts that have some words in their labels, the latest first. */
-export async function loadFleetEpisodes(api: Client, typed: string[], window: Window) {
+export async function loadFleetEpisodes(api: Client, typed: string[], window: Window, wantsAll: boolean) {
   const { words, names } = await alertSearch(api, typed, window);
+  let isShortened = false;
   const read = async (severity: string) => {
     const firing = (over: Over) => matchingWords(words, names, severity, (match) => firingAlerts(match, over));
     const all = alertRecords(severity, firing);
@@ -113,8 +114,8 @@ export async function loadFleetEpisodes(api: Client, typed: string[], window: Wi
     const [count] = await api.query(`count(${latest})`, window.end);
     if (!count) return [];
     let records = all;
-    if (count.value > MAX_FLEET_ALERTS) {
-      api.warnings.add(`Only the latest ${MAX_FLEET_ALERTS} alerts of each severity are listed. Filter to see others.`);
+    if (count.value > MAX_FLEET_ALERTS && !wantsAll) {
+      isShortened = true;
       records = extend(all, () => `and topk(${MAX_FLEET_ALERTS}, ${latest})`);
     }
     const unfiltered = alertRecords(severity, (over) => firingAlerts(severity, over));
@@ -124,10 +125,8 @@ export async function loadFleetEpisodes(api: Client, typed: string[], window: Wi
   const parts = await Promise.all(
     ['{severity="critical"}', '{severity!~"critical|info"}', '{severity="info"}'].map(read),
   );
-  return parts
-    .flat()
-    .filter((e) => e.start <= window.end)
-    .sort((a, b) => b.start - a.start);
+  const episodes = parts.flat().filter((e) => e.start <= window.end);
+  return { episodes: episodes.sort((a, b) => b.start - a.start), isShortened };
 }
 
 /**

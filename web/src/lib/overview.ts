@@ -75,16 +75,18 @@ export interface Summary {
   totals: Totals;
 }
 
-/** The most rows that a table gets. */
+/** The most rows that a table gets, unless it wants all. */
 export const MAX_ROWS = 500;
 
-/** The most alerts of one name that are listed singly. */
+/** Likewise, the most alerts of one name that are listed singly. */
 export const MAX_ALERTS = 5;
 
 const LOCATION = "cluster, rack, node, gpu, uuid";
 
 /** Returns an expression, given the braces for its selectors. */
 type Expr = (match: string) => string;
+
+const greatest = (expr: string, wantsAll: boolean) => (wantsAll ? expr : `topk(${MAX_ROWS}, ${expr})`);
 
 export const total = (samples: Sample[]) => sum(samples.map((s) => s.value)) || 0;
 
@@ -178,19 +180,19 @@ export class Overview {
   }
 
   /** Returns how many GPUs each node lacks, compared with the others of its model. */
-  incompleteNodes() {
+  incompleteNodes(wantsAll: boolean) {
     const filtered = this.conditions.length
       ? ` and on (cluster, node) (${this.narrow(this.inventory(this.match))})`
       : "";
-    return this.query(`topk(${MAX_ROWS}, varve:node_absent_gpus${this.match}${filtered})`);
+    return this.query(greatest(`varve:node_absent_gpus${this.match}${filtered}`, wantsAll));
   }
 
   /** Returns the workloads that are stalled or blocked, apart from those that stall on purpose. */
-  waitingWorkloads() {
+  waitingWorkloads(wantsAll: boolean) {
     const waiting = this.narrow(this.booked(also(this.match, 'workload!=""'), WAITING));
     const excused = 'label_replace(varve:workload_ignores_stalls, "state", "stalled", "", "")';
     const unexcused = `${waiting} unless on (cluster, namespace, workload, state) ${excused}`;
-    return this.query(`topk(${MAX_ROWS}, count by (cluster, team, workload, state) (${unexcused}))`);
+    return this.query(greatest(`count by (cluster, team, workload, state) (${unexcused})`, wantsAll));
   }
 
   /** Returns the time of the last training step of each workload whose steps have stopped. */
@@ -202,9 +204,10 @@ export class Overview {
   /** Returns the number of each kind of firing alert, and some of each with the time at which they became active. */
   async alertSummary(limit: number) {
     const by = "by (alertname, severity)";
+    const starts = withStart(nearby(this.labels), this.firing());
     const [counts, examples] = await Promise.all([
       this.query(`count ${by} (${this.firing()})`),
-      this.query(`topk ${by} (${limit}, ${withStart(nearby(this.labels), this.firing())})`),
+      this.query(limit === Infinity ? starts : `topk ${by} (${limit}, ${starts})`),
     ]);
     // The severity "none" marks alerts that report no problem, such as kube-prometheus' Watchdog, which always fires.
     const isProblem = (alert: Sample) => alert.labels.severity !== "none";
@@ -343,18 +346,22 @@ export class Overview {
     });
   }
 
-  /** Returns up to MAX_ROWS of the GPUs that need attention, the unhealthy ones first, and whether there are more. */
-  async troubled() {
+  /** Returns the GPUs that need attention, and whether there are more. Of too many, it prefers the unhealthy ones. */
+  async troubled(wantsAll: boolean) {
     const sets = [this.states.unhealthy(this.match), hotGPUs(this.match), this.missing(this.match)];
     const found = await Promise.all(
-      sets.map((set) => this.query(`topk(${MAX_ROWS + 1}, group by (uuid) (${this.narrow(set)}))`)),
+      sets.map((set) => this.query(greatest(`group by (uuid) (${this.narrow(set)})`, wantsAll))),
     );
     const uuids = [...new Set(found.flat().map((s) => s.labels.uuid))];
-    const snapshot = new Snapshot(this.api, { uuid: uuids.slice(0, MAX_ROWS) }, this.time, this.restricted);
+    // A list of UUIDs spares the queries the other GPUs' series, but a query's size is limited.
+    const inAnySet = (query: string) => `${this.narrow(query)} and on (uuid) ((${sets.join(") or (")}))`;
+    const snapshot = wantsAll
+      ? new Snapshot(this.api, this.labels, this.time, this.restricted, inAnySet)
+      : new Snapshot(this.api, { uuid: uuids.slice(0, MAX_ROWS) }, this.time, this.restricted);
     return {
       gpus: uuids.length ? await snapshot.load(["temperature"]) : [],
       hot: new Set(found[1].map((s) => s.labels.uuid)),
-      more: uuids.length > MAX_ROWS,
+      more: !wantsAll && uuids.length >= MAX_ROWS,
     };
   }
 
@@ -364,7 +371,7 @@ export class Overview {
     const by = "cluster, team, workload";
     const idle = this.narrow(`${SHARE}${match} and on (uuid) (${this.running(match, `< ${BUSY_RATIO}`)})`);
     const counts = `count by (${by}) (group by (${by}, uuid) (${idle}))`;
-    const rows = await this.query(wantsAll ? counts : `topk(${MAX_ROWS}, ${counts})`);
+    const rows = await this.query(greatest(counts, wantsAll));
     return rows.sort((a, b) => b.value - a.value);
   }
 }

@@ -3,7 +3,6 @@ import type { Labels, Sample } from "./api";
 import { format, plural } from "./format";
 import { groupBy, max, min, trueLast } from "./math";
 import { type GPU, type Severity, type State, faultName, severities, severityOf, states, subjectKey } from "./model";
-import { MAX_ALERTS } from "./overview";
 import { type Muted, pick } from "./silences";
 
 /** An alert, or something that is wrong whether or not it has one. */
@@ -122,7 +121,7 @@ function problemOf(symptoms: Symptom[]): Problem {
 }
 
 /** Returns the problems, the most urgent first. */
-export function findProblems(evidence: Evidence): Problem[] {
+export function findProblems(evidence: Evidence, maxAlerts: number): Problem[] {
   const ofAlert = (labels: Labels): Symptom => ({ labels, text: labels.alertname, severity: severityOf(labels) });
   const alerts = evidence.examples.map(({ labels, value }) => ({
     ...ofAlert(labels),
@@ -138,7 +137,7 @@ export function findProblems(evidence: Evidence): Problem[] {
     return { ...symptom, muted: cover?.muted };
   });
 
-  // List MAX_ALERTS alerts of each name, and any whose subject has a row anyway. One more row counts the rest.
+  // List maxAlerts alerts of each name, and any whose subject has a row anyway. One more row counts the rest.
   const listed: Symptom[] = [...observed, ...silenced];
   const hasRow = new Set(listed.map((s) => subjectKey(s.labels)));
   const overflow: Problem[] = [];
@@ -146,7 +145,7 @@ export function findProblems(evidence: Evidence): Problem[] {
     const isAlike = (a: Symptom) => a.text === labels.alertname && a.labels.severity === labels.severity;
     const shown = alerts
       .filter((a) => isAlike(a) && !a.muted)
-      .filter((a, i) => i < MAX_ALERTS || hasRow.has(subjectKey(a.labels)));
+      .filter((a, i) => i < maxAlerts || hasRow.has(subjectKey(a.labels)));
     listed.push(...shown);
     const rest = value - shown.length - silenced.filter(isAlike).length;
     if (rest > 0) overflow.push({ ...problemOf([ofAlert(labels)]), more: `${format(rest)} more` });

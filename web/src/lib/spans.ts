@@ -97,12 +97,15 @@ export async function loadSpans(api: Client, records: Records, window: Window, o
   return spans.filter((span) => span.first <= window.end && span.last > from);
 }
 
+/** The most values that a matcher lists, since the size of a query is limited. */
+const MAX_VALUES = 300;
+
 /** Returns matchers that select at least the series of some pieces. */
 export function commonLabels(pieces: { labels: Labels }[]): Matchers {
   const common: Matchers = {};
   for (const name of Object.keys(pieces[0].labels)) {
     const values = [...new Set(pieces.map((p) => p.labels[name]))];
-    if (values.every(Boolean)) common[name] = values;
+    if (values.every(Boolean) && values.length <= MAX_VALUES) common[name] = values;
   }
   return common;
 }

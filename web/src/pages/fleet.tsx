@@ -2,7 +2,7 @@ import type { ComponentChildren } from "preact";
 import { useMemo } from "preact/hooks";
 
 import { AlertBanner, AlertsCard, firingOf, marksOf, useEpisodes } from "../components/alerts";
-import { Attention, type Troubled } from "../components/attention";
+import { Attention, type Troubled, wantsAllProblems } from "../components/attention";
 import { MarksContext } from "../components/chart";
 import { FilterChips, Segmented, TimePicker, searchFilter, searchWords, useDraft } from "../components/controls";
 import { ExternalLinks } from "../components/external";
@@ -10,10 +10,10 @@ import { Found, find } from "../components/found";
 import { GroupMap, looksOf } from "../components/groupmap";
 import { HeatMap } from "../components/heatmap";
 import { Card, Empty, Loaded, PageHeader, Swatch } from "../components/layout";
-import { NoRows } from "../components/lists";
+import { NoRows, Shortened, wantsAllRows } from "../components/lists";
 import { GPUTiles, RackPanels, StatesPanel, columns } from "../components/panels";
 import { IdleSilences, SilenceWholeButton } from "../components/silences";
-import { Table, orderOf } from "../components/table";
+import { Table } from "../components/table";
 import { type Client, type Sample, selector, useLoad, useSession } from "../lib/api";
 import { type Coloring, colorings } from "../lib/coloring";
 import { format, formatTime } from "../lib/format";
@@ -158,9 +158,9 @@ function Groups({ summary: { groups, totals }, filter, time, window }: Moment & 
   const mode = choice("color", modes);
   const coloring = useMemo(() => colorings[mode](groups.flatMap((g) => looksOf(g, mode))), [groups, mode, useTheme()]);
   const overview = (api: Client) => new Overview(api, filter, time, restricted);
-  const troubled = useLoad((api) => overview(api).troubled(), [filter, time]);
-  const isSorted = Boolean(orderOf("workloads").title); // Another order needs all rows.
-  const idle = useLoad((api) => overview(api).idleWorkloads(isSorted), [filter, time, isSorted]);
+  const [allTroubled, allIdle] = [wantsAllProblems(), wantsAllRows("workloads")];
+  const troubled = useLoad((api) => overview(api).troubled(allTroubled), [filter, time, allTroubled]);
+  const idle = useLoad((api) => overview(api).idleWorkloads(allIdle), [filter, time, allIdle]);
   const kinds = new Set(groups.map(levelOf));
   const note = `Each cell is a ${[...kinds].sort().reverse().join(" or ")}. Click one, or search, to see single GPUs.`;
   const map = (
@@ -169,10 +169,10 @@ function Groups({ summary: { groups, totals }, filter, time, window }: Moment & 
     </MapCard>
   );
   const workloads = (
-    <Card
-      title="Workloads"
-      note={isSorted ? "Those with idle GPUs" : `Up to ${MAX_ROWS} of those with the most idle GPUs`}
-    >
+    <Card title="Workloads" note="Those with idle GPUs">
+      {!allIdle && idle.data?.length === MAX_ROWS && (
+        <Shortened id="workloads" text={`These are the ${MAX_ROWS} with the most idle GPUs.`} />
+      )}
       <Loaded load={idle} what="the workloads">
         {(rows) => (
           <Table

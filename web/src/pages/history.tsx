@@ -1,13 +1,13 @@
 // The alerts and failures of the whole fleet over time.
 import { TimePicker, searchWords } from "../components/controls";
 import { Badge, Card, LabelList, Loaded } from "../components/layout";
-import { NoRows } from "../components/lists";
+import { NoRows, Shortened, wantsAllRows } from "../components/lists";
 import { clusterColumn } from "../components/panels";
 import { type Report, TableCard } from "../components/report";
 import { SilenceOf } from "../components/silences";
 import { Table } from "../components/table";
 import { VerdictList } from "../components/verdicts";
-import { type Episode, formatLength, loadFleetEpisodes } from "../lib/alerts";
+import { type Episode, MAX_FLEET_ALERTS, formatLength, loadFleetEpisodes } from "../lib/alerts";
 import { useLoad } from "../lib/api";
 import { formatTime } from "../lib/format";
 import { around, severities, subjectOf } from "../lib/model";
@@ -27,13 +27,18 @@ export function History() {
 
 function PastAlerts({ window }: { window: Window }) {
   const words = searchWords();
-  const load = useLoad((api) => loadFleetEpisodes(api, words, window), [words, window, useNow(5 * MINUTE)]);
+  const wantsAll = wantsAllRows("episodes");
+  const now = useNow(5 * MINUTE);
+  const load = useLoad((api) => loadFleetEpisodes(api, words, window, wantsAll), [words, window, wantsAll, now]);
   const subject = (e: Episode) => subjectOf(e.labels, around(e.start, e.end));
   const otherLabels = ({ labels: { alertname: _name, severity: _severity, ...others } }: Episode) => others;
   return (
     <Card title="Alert history" note="Those that fired in this time range, the latest first">
+      {load.data?.isShortened && (
+        <Shortened id="episodes" text={`These are only the latest ${MAX_FLEET_ALERTS} alerts of each severity.`} />
+      )}
       <Loaded load={load} what="the past alerts">
-        {(episodes) => (
+        {({ episodes }) => (
           <Table
             id="episodes"
             rows={episodes}

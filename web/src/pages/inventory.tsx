@@ -1,8 +1,8 @@
 import { DownloadButton, FilterChips, Search, TimePicker, searchWords } from "../components/controls";
 import { Badge, Card, Loaded, PageHeader } from "../components/layout";
-import { NoRows } from "../components/lists";
+import { NoRows, Shortened, wantsAllRows } from "../components/lists";
 import { columns } from "../components/panels";
-import { Table, orderOf } from "../components/table";
+import { Table } from "../components/table";
 import { Client, type Labels, type Sample, matchingWords, selector, useLoad, useSession } from "../lib/api";
 import { csvCell } from "../lib/csv";
 import { compareText, fileName, format, isoTime, plural } from "../lib/format";
@@ -69,8 +69,8 @@ async function exportCSV(gpus: string, time: number) {
 export function InventoryPage() {
   const window = useWindow(2 * DAY);
   const gpus = selectedGPUs();
-  const isSorted = Boolean(orderOf("gpus").title); // Another order needs all rows.
-  const load = useLoad((api) => loadInventory(api, gpus, window.end, isSorted), [gpus, window.end, isSorted]);
+  const wantsAll = wantsAllRows("gpus");
+  const load = useLoad((api) => loadInventory(api, gpus, window.end, wantsAll), [gpus, window.end, wantsAll]);
   const none = useSession().matchers.length ? "None that this credential may see." : "No GPU matches at this time.";
   const empty = <NoRows text={none} filters={["q", ...FILTERS]} />;
   const column = (title: string, name: string) => ({ title, value: (s: Sample) => s.labels[name] });
@@ -103,14 +103,10 @@ export function InventoryPage() {
                 ]}
               />
             </Card>
-            <Card
-              title="GPUs"
-              note={
-                some.length < total(groups)
-                  ? `A sample of ${format(some.length)}, the unhealthy ones first. Filter them, or sort them to see all.`
-                  : ""
-              }
-            >
+            <Card title="GPUs">
+              {some.length < total(groups) && (
+                <Shortened id="gpus" text={`This is a sample of ${format(some.length)}, the unhealthy ones first.`} />
+              )}
               <Table
                 id="gpus"
                 rows={some}
