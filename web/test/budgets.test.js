@@ -127,6 +127,10 @@ uiTest("from departments to their teams", { path: `capacity?tab=billing&${NOVEMB
 
   await press(page, link(departments, "research"));
   await settlesAt(page, async () => (await column(teams, "Cost center")).sort(), ["4711", "4712"]);
+  const csv = await download(page, button(teams, "CSV"));
+  assert.deepEqual(new Set(csv.match(/^\w*/gm).filter(Boolean)), new Set(["department", "research"]));
+  const focus = await download(page, button(page, "FOCUS"));
+  assert.deepEqual([focus.includes("robotics"), focus.includes("stray")], [true, false]);
   await page.goBack();
   await press(page, link(departments, "No department"));
   await settlesAt(page, () => column(teams, "Team"), ["stray"]);

@@ -44,7 +44,7 @@ const job = [
     ),
   ]),
   scraped("DCGM_FI_DEV_XID_ERRORS", device("n2"), [1, END], (m) => (m < 27 ? 0 : 79)),
-  scraped("slurm_job_info", { job_id: 7, account: "biology" }, [5, 33], () => 1),
+  scraped("slurm_job_info", { job_id: 7, name: "protein-fold", account: "biology" }, [5, 33], () => 1),
   scraped("slurm_job_start_timestamp_seconds", { job_id: 7 }, [5, 33], () => at(5)),
   scraped("slurm_job_end_timestamp_seconds", { job_id: 7, state: "FAILED" }, [33, 37], () => at(33) + 20),
 ];
@@ -222,6 +222,11 @@ uiTest("a job's page has only the alerts of the times in which it held their har
   await open(page, `${RUN}&range=1h`);
   await shows(alerts(page).getByRole("listitem").filter({ hasText: "XID 79" }), "The workload has left");
   assert.doesNotMatch(await page.locator("main").innerText(), /Needs attention now/);
+});
+
+uiTest("a failure names the job that it has hit", inUTC, async (page) => {
+  await open(page, "alerts?tab=history&tenant=anonymous&q=Protein-Fold (7)");
+  await shows(card(page, "Cost of each failure").locator('td[data-title="Workload"]'), "protein-fold (7)");
 });
 
 uiTest("a past range sets apart what began after it", inUTC, async (page) => {

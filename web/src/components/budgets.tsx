@@ -86,7 +86,7 @@ function Method({ report }: { report: Report }) {
 }
 
 const CSV = ({ report }: { report: Report }) => (
-  <Download report={report} params={{ ...BUDGETS, format: "csv" }} text="CSV" quiet />
+  <Download report={report} params={{ ...BUDGETS, department: param("department"), format: "csv" }} text="CSV" quiet />
 );
 
 function AccountCard(props: { report: Report; title: string; accounts: Account[]; footer?: VNode }) {

@@ -36,7 +36,7 @@ export function DepartmentCard({ id, report }: { id: "departments" | "chargeback
     <TableCard
       id={id}
       report={report}
-      only={param("department") ? (row) => isChosen(departmentOf(row)) : undefined}
+      department={param("department")}
       overrides={report.team || param("department") ? { department: { value: department.value } } : { department }}
     />
   );

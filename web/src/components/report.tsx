@@ -211,7 +211,11 @@ export function ReportControls({ report, only }: { report?: Report; only?: "rang
         <Icon name="code" /> PromQL
       </button>
       <Download report={report} params={{ format: "html" }} text="Report" />
-      <Download report={report} params={{ format: "csv", table: "focus" }} text="FOCUS" />
+      <Download
+        report={report}
+        params={{ format: "csv", table: "focus", department: param("department") }}
+        text="FOCUS"
+      />
     </>
   );
 }
@@ -421,7 +425,8 @@ interface TableCardProps {
   report: Report;
   /** The parameters of the report, if they are not those of the page. */
   period?: Params;
-  only?(row: Row): boolean;
+  /** Limits the table to a department, which the report itself cannot be. */
+  department?: string;
   /** The parameter of the page's own filter field, if it has one. */
   filter?: string;
   /** Changes columns, by their IDs. */
@@ -429,7 +434,7 @@ interface TableCardProps {
 }
 
 /** Shows a table. The table of users is left out if no exporter names any, as are some that are usually empty. */
-export function TableCard({ id, report, period, only, filter, overrides }: TableCardProps) {
+export function TableCard({ id, report, period, department, filter, overrides }: TableCardProps) {
   const restricted = useSession().matchers.length > 0;
   const table = tableOf(report, id);
   if (!table) return null;
@@ -438,7 +443,7 @@ export function TableCard({ id, report, period, only, filter, overrides }: Table
   const labelsOf = (row: Row) => recordsOf<Labels>({ ...table, rows: [row] })[0];
   const targets = targetsOf(report);
   const oneCluster = id !== "clusters" && tableOf(report, "clusters")?.rows.length === 1;
-  const hidden = ["to", "id", "incident", oneCluster && "cluster", report.team && "team", id === "workloads" && "name"];
+  const hidden = ["to", "id", "incident", "name", "jobs", oneCluster && "cluster", report.team && "team"];
   // These tables are wide enough, and the table chargeback has the same labels.
   if (["teams", "users", "workloads"].includes(id)) hidden.push("department", "cost_center");
   const columns = table.columns.map((c, i): Column<Row> => {
@@ -459,7 +464,7 @@ export function TableCard({ id, report, period, only, filter, overrides }: Table
     }
     if (id.startsWith("correction") && c.id === "cause") return { ...column, wrap: true };
     const link = (row: Row) => targets[c.id]?.(labelsOf(row));
-    if (c.id === "workload") return { ...column, link, render: (row) => jobName(labelsOf(row)) };
+    if (c.id === "workload") return { ...column, link, render: (row) => labelsOf(row).jobs || jobName(labelsOf(row)) };
     if (!c.unit) return { ...column, link };
     const bar = ["teams", "users", "workloads"].includes(id) && ["busy", "idle"].includes(c.id) ? c.id : undefined;
     return { ...column, unit: unitOf(c), caption: unitText(c, report), bar };
@@ -469,10 +474,10 @@ export function TableCard({ id, report, period, only, filter, overrides }: Table
 
   const searchParam = filter ?? `search.${id}`;
   const matches = searchFilter(searchParam);
-  const rows = table.rows.filter((row) => (only?.(row) ?? true) && matches(() => [labelsOf(row)]));
+  const rows = table.rows.filter((row) => matches(() => [labelsOf(row)]));
   const isShortened = table.rows.length < table.totalRows;
   // The browser would order workloads of equal cost differently than varve capacity does.
-  const isPaged = !only && (isShortened || id === "workloads");
+  const isPaged = isShortened || id === "workloads" || department;
   const setSearch = (text: string) => setParams({ [searchParam]: text, [`offset.${id}`]: undefined });
   const hasField = !filter && (table.totalRows > 10 || id === "workloads" || param(searchParam));
   const none = restricted ? "None that this credential may see." : "None in this time range.";
@@ -486,20 +491,15 @@ export function TableCard({ id, report, period, only, filter, overrides }: Table
           {hasField && (
             <Field label="Filter rows" placeholder="Filter" value={param(searchParam)} onChange={setSearch} />
           )}
-          <Download report={report} params={{ ...period, format: "csv", table: id }} text="CSV" quiet />
+          <Download report={report} params={{ ...period, department, format: "csv", table: id }} text="CSV" quiet />
         </>
       }
     >
       {table.warnings?.map((warning) => (
         <Notice tone="warning">{warning}</Notice>
       ))}
-      {isShortened && !isPaged && (
-        <Notice>
-          These are the first {format(table.rows.length)} of {format(table.totalRows)} rows. The CSV has all of them.
-        </Notice>
-      )}
       {isPaged ? (
-        <PagedTable {...{ id, report, period, empty }} columns={shown} search={param(searchParam)} />
+        <PagedTable {...{ id, report, period, department, empty }} columns={shown} search={param(searchParam)} />
       ) : (
         <Table id={id} columns={shown} rows={id === "periods" ? rows.toReversed() : rows} empty={empty} />
       )}
@@ -512,14 +512,14 @@ const PAGE_SIZE = 20;
 
 type PagedProps = TableCardProps & { columns: Column<Row>[]; search: string; empty: ComponentChildren };
 
-/** Shows a table that the server searches, sorts and pages. The report already has its first page. */
-function PagedTable({ id, report, period, columns, search, empty }: PagedProps) {
+/** Shows a table that the server searches, sorts and pages. The report has the first page of all departments. */
+function PagedTable({ id, report, period, department, columns, search, empty }: PagedProps) {
   const { title, descending } = orderOf(id);
   const sort = columns.find((c) => c.title === title)?.sortKey;
   const order = sort ? { sort, order: descending ? "desc" : "asc" } : {};
   const offset = param(`offset.${id}`);
-  const isAsked = Boolean(sort || offset || search);
-  const page = useReport({ ...period, table: id, ...order, offset, search, limit: PAGE_SIZE }, isAsked);
+  const isAsked = Boolean(sort || offset || search || department);
+  const page = useReport({ ...period, department, table: id, ...order, offset, search, limit: PAGE_SIZE }, isAsked);
   const load = { ...page, data: (isAsked && page.data) || report, outdated: isAsked && page.loading };
   const onChange = (key: string, descend: boolean) =>
     setOrder(id, columns.find((c) => c.sortKey === key)!.title, descend);
