@@ -3,15 +3,15 @@ package billing
 import (
 	"bytes"
 	"context"
+	"encoding/json/jsontext"
+	"encoding/json/v2"
 	"errors"
 	"fmt"
-	"io"
 	"math"
 	"path"
 	"slices"
 	"strings"
 
-	jsoniter "github.com/json-iterator/go"
 	"github.com/klauspost/compress/gzip"
 	"github.com/thanos-io/objstore"
 
@@ -111,24 +111,35 @@ func (j *journal) readObject(ctx context.Context, name string) (*statement, erro
 }
 
 func decodeStatement(data []byte) (*statement, error) {
+	type header struct {
+		Format int `json:"format"`
+	}
+	var stored struct {
+		header
+		statement
+	}
+	err := decodeGzipped(data, &stored)
+	if err != nil { // A newer format may have changed the types of fields. If the header is corrupt too, err says so.
+		_ = decodeGzipped(data, &stored.header)
+	}
+	if err := format.Check(fmt.Appendf(nil, `{"format":%d}`, stored.Format)); err != nil {
+		return nil, err
+	}
+	if err != nil {
+		return nil, err
+	}
+	return &stored.statement, nil
+}
+
+// decodeGzipped streams the text, which is tens of megabytes for a large fleet. format.Unmarshal would hold all of it,
+// and scan it four times. Reading to the end verifies the checksum.
+func decodeGzipped(data []byte, dst any) error {
 	r, err := gzip.NewReader(bytes.NewReader(data))
 	if err != nil {
-		return nil, err
+		return err
 	}
-	text, err := io.ReadAll(r) // This verifies the checksum.
-	if err != nil {
-		return nil, err
-	}
-	// format.Unmarshal would scan the text four times, which takes seconds for a year of a large fleet.
-	header := fmt.Appendf(nil, `{"format":%d}`, jsoniter.Get(text, "format").ToInt())
-	if err := format.Check(header); err != nil {
-		return nil, err
-	}
-	s := &statement{}
-	if err := jsoniter.Unmarshal(text, s); err != nil {
-		return nil, err
-	}
-	return s, normalizeLabels(slices.Concat(s.Days, s.Corrections))
+	skipsSlowCheck := jsontext.AllowDuplicateNames(true)
+	return json.UnmarshalRead(r, dst, newLineDecoder(), skipsSlowCheck)
 }
 
 // append stores a statement, unless another has been stored since load.

@@ -6,11 +6,9 @@ import (
 	"errors"
 	"testing"
 
-	"github.com/prometheus/prometheus/model/labels"
 	"github.com/stretchr/testify/require"
 	"github.com/thanos-io/objstore"
 
-	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 	"github.com/varvedb/varve/pkg/format"
 )
@@ -38,10 +36,19 @@ func TestDecodeStatement(t *testing.T) {
 	// Labels that are spelled otherwise than the ledger's would become a pair of billing corrections.
 	s, err := decode(`{"days": [{"lines": [{"labels": {"team": "\u0061<", "cluster": "c"}, "seconds": 60}]}]}`)
 	require.NoError(t, err)
-	ledger := billedDay{Lines: lineWriter{}.lines(tally.Amounts{
-		{Labels: labels.FromStrings("cluster", "c", "team", "a<"), Value: 60},
-	})}
+	ledger := billedDay{Lines: []lineItem{
+		{Labels: newLabelSet(map[string]string{"cluster": "c", "team": "a<"}), Seconds: 60},
+	}}
 	require.Empty(t, ledger.minus(s.Days[0]))
+
+	// A line must inherit nothing from those of the day before.
+	s, err = decode(`{"days": [{"lines": [{"labels": {"team": "a"}, "seconds": 1, "per_hour": 2, "cause": "late"}]},
+		{"lines": [{}]}, {"lines": null}]}`)
+	require.NoError(t, err)
+	require.Equal(t, []billedDay{
+		{Lines: []lineItem{{Labels: `{"team":"a"}`, Seconds: 1, PerHour: 2, Cause: "late"}}},
+		{Lines: []lineItem{{Labels: "{}"}}}, {},
+	}, s.Days)
 
 	_, err = decode(`{"days": [{"lines": [{"labels": {"team": 1}}]}]}`)
 	require.ErrorContains(t, err, "labels of a line")
@@ -49,4 +56,17 @@ func TestDecodeStatement(t *testing.T) {
 	require.Error(t, err)
 	_, err = decode(`{"days": "of another type", "format": 2}`)
 	require.ErrorIs(t, err, format.ErrNewer)
+}
+
+func TestChecksumOfStatementIsVerified(t *testing.T) {
+	bkt := objstore.NewInMemBucket()
+	j := journal{bucket: bkt, tenant: "a"}
+	require.NoError(t, j.append(t.Context(), &statement{Month: "2026-11"}))
+	data := bytes.Clone(bkt.Objects()[j.name(1)])
+	_, err := decodeStatement(data)
+	require.NoError(t, err)
+
+	data[len(data)-8]++ // The last eight bytes are the checksum and the length.
+	_, err = decodeStatement(data)
+	require.ErrorContains(t, err, "checksum")
 }

@@ -1,13 +1,18 @@
 package billing
 
 import (
+	"cmp"
 	"encoding/json"
+	"encoding/json/jsontext"
+	jsonv2 "encoding/json/v2"
 	"fmt"
+	"math"
 	"slices"
 
 	jsoniter "github.com/json-iterator/go"
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql"
 
 	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/gpu/ledger"
@@ -27,7 +32,7 @@ type lineItem struct {
 
 // labelSet holds labels as a JSON object.
 //
-// INVARIANT: The text is as newLabelSet writes it, so equal labels are ==. After decoding, call normalizeLabels.
+// INVARIANT: The text is as newLabelSet writes it, so equal labels are ==. Decode it with a lineDecoder.
 type labelSet string
 
 func newLabelSet(pairs map[string]string) labelSet {
@@ -38,55 +43,86 @@ func newLabelSet(pairs map[string]string) labelSet {
 // MarshalJSON implements json.Marshaler.
 func (s labelSet) MarshalJSON() ([]byte, error) { return []byte(s), nil }
 
-// UnmarshalJSON implements json.Unmarshaler.
-func (s *labelSet) UnmarshalJSON(text []byte) error {
-	*s = labelSet(text)
-	return nil
-}
-
 // pairs parses the labels.
 func (s labelSet) pairs() (pairs map[string]string) {
 	_ = jsoniter.UnmarshalFromString(string(s), &pairs) // By the invariant, the text is valid.
 	return pairs
 }
 
-// normalizeLabels checks the labels of days that have been decoded, establishes the invariant of labelSet, and makes
-// equal labels share their memory.
-func normalizeLabels(days []billedDay) error {
-	normal := map[labelSet]labelSet{"": "{}"} // The field may be absent.
-	for _, day := range days {
-		for i, l := range day.Lines {
-			set, isKnown := normal[l.Labels]
-			if !isKnown {
-				pairs := map[string]string{}
-				if err := jsoniter.UnmarshalFromString(string(l.Labels), &pairs); err != nil {
-					return fmt.Errorf("labels of a line: %w", err)
-				}
-				set = newLabelSet(pairs)
-				normal[l.Labels] = set
-			}
-			day.Lines[i].Labels = set
-		}
+// lineDecoder decodes the lines of one statement.
+type lineDecoder struct {
+	known  map[string]labelSet // By their stored text.
+	buffer lineBuffer
+}
+
+// lineBuffer is a type of its own, so that decoding it does not call decodeLines again.
+type lineBuffer []lineItem
+
+func newLineDecoder() jsonv2.Options {
+	ld := &lineDecoder{known: map[string]labelSet{}}
+	return jsonv2.WithUnmarshalers(jsonv2.JoinUnmarshalers(
+		jsonv2.UnmarshalFromFunc(ld.decodeLines), jsonv2.UnmarshalFromFunc(ld.decodeLabels)))
+}
+
+// decodeLines allocates the lines of a day once. Growing them would allocate four times their size.
+func (ld *lineDecoder) decodeLines(d *jsontext.Decoder, dst *[]lineItem) error {
+	err := jsonv2.UnmarshalDecode(d, &ld.buffer)
+	*dst = slices.Clone(ld.buffer)
+	for i, l := range *dst {
+		(*dst)[i].Labels = cmp.Or(l.Labels, "{}") // The field may be absent.
 	}
+	return err
+}
+
+// decodeLabels checks labels, establishes the invariant of labelSet, and makes equal labels share their memory.
+func (ld *lineDecoder) decodeLabels(d *jsontext.Decoder, dst *labelSet) error {
+	text, err := d.ReadValue()
+	if err != nil {
+		return err
+	}
+	set, isKnown := ld.known[string(text)]
+	if !isKnown {
+		pairs := map[string]string{}
+		if err := jsoniter.Unmarshal(text, &pairs); err != nil {
+			return fmt.Errorf("labels of a line: %w", err)
+		}
+		set = newLabelSet(pairs)
+		ld.known[string(text)] = set
+	}
+	*dst = set
 	return nil
 }
 
-// lineWriter turns the ledger's sums into lines. It caches the label sets by labels.Labels.Bytes.
-type lineWriter map[string]labelSet
+// lineWriter turns the ledger's sums into the lines of some days.
+type lineWriter struct {
+	book *Book
+	days map[int64]*billedDay // By their end in Unix milliseconds.
+}
 
-func (w lineWriter) lines(seconds tally.Amounts) (lines []lineItem) {
-	lines = slices.Grow(lines, len(seconds))
-	var key []byte
-	for _, x := range seconds {
-		key = x.Bytes(key)
-		set, isKnown := w[string(key)]
-		if !isKnown {
-			set = newLabelSet(x.Map())
-			w[string(key)] = set
+// add takes the sums of ledger.TeamSeconds for some of the days. It works on the labels once for each series, and not
+// for each day.
+func (w lineWriter) add(sums promql.Matrix) {
+	perHour := map[Product]map[int64]float64{} // With the keys of w.days.
+	for _, s := range sums {
+		set, of := newLabelSet(s.Metric.Map()), ProductOf(tally.Amount{Labels: s.Metric})
+		if perHour[of] == nil {
+			perHour[of] = map[int64]float64{}
+			for end, day := range w.days {
+				perHour[of][end] = w.book.PerHour(of, day.Start)
+			}
 		}
-		lines = append(lines, lineItem{Labels: set, Seconds: x.Value, PerHour: x.Price})
+		prices := perHour[of]
+		for _, p := range s.Floats {
+			if math.IsNaN(p.F) {
+				continue
+			}
+			day := w.days[p.T]
+			if day.Lines == nil {
+				day.Lines = make([]lineItem, 0, len(sums))
+			}
+			day.Lines = append(day.Lines, lineItem{Labels: set, Seconds: p.F, PerHour: prices[p.T]})
+		}
 	}
-	return lines
 }
 
 // lineReader turns lines into amounts.

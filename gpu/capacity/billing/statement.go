@@ -71,12 +71,18 @@ type billedDay struct {
 // tenant's series, whatever the restriction of ctx.
 func (bk *Book) readDays(ctx context.Context, query rules.QueryFunc, days []tally.Span) ([]billedDay, []string, error) {
 	rd := tally.NewReader(tenant.Unrestrict(ctx), query)
-	parts, totals := tally.Timeline{}, tally.Timeline{}
+	result := make([]billedDay, len(days))
+	writer := lineWriter{book: bk, days: map[int64]*billedDay{}}
+	for i, s := range days {
+		result[i] = billedDay{Span: s, Placements: bk.placementsDuring(s)}
+		writer.days[s.End.UnixMilli()] = &result[i]
+	}
+	totals := tally.Timeline{}
 	// One query, so that the count and the sum are of the same samples.
 	control := fmt.Sprintf(`sum(sum_over_time(%s[1h])) or label_replace(sum(count_over_time(%[1]s[1h])), `+
 		`"of", "steps", "", "")`, ledger.TotalSeconds)
 	for _, steps := range tally.StepsOf(days) {
-		rd.StartTimeline(parts, fmt.Sprintf("sum_over_time(%s[%dms])", ledger.TeamSeconds, steps.Interval), steps)
+		rd.StartMatrix(writer.add, fmt.Sprintf("sum_over_time(%s[%dms])", ledger.TeamSeconds, steps.Interval), steps)
 		// The steps are the ends of days of equal length. A timeline is keyed by the start of each day or hour.
 		covered := tally.Span{Start: time.UnixMilli(steps.Start - steps.Interval), End: time.UnixMilli(steps.End)}
 		if covered.Length() >= time.Hour {
@@ -88,17 +94,11 @@ func (bk *Book) readDays(ctx context.Context, query rules.QueryFunc, days []tall
 		return nil, nil, err
 	}
 
-	var result []billedDay
-	writer := lineWriter{}
-	for _, s := range days {
-		day := billedDay{Span: s, Placements: bk.placementsDuring(s)}
-		for hour := s.Start; hour.Before(s.End); hour = hour.Add(time.Hour) {
+	for _, day := range writer.days {
+		for hour := day.Start; hour.Before(day.End); hour = hour.Add(time.Hour) {
 			day.Steps = append(day.Steps, int(totals[hour.Unix()].Where("of", "steps").Sum()))
 			day.total += totals[hour.Unix()].Where("of", "").Sum()
 		}
-		bk.SetPrices(parts[s.Start.Unix()], s.Start)
-		day.Lines = writer.lines(parts[s.Start.Unix()])
-		result = append(result, day)
 	}
 	return result, warnings, nil
 }
@@ -122,6 +122,11 @@ func (d billedDay) hasLostData(billed billedDay) bool {
 
 // minus returns the lines that must be added to the billed lines to give the lines of d.
 func (d billedDay) minus(billed billedDay) (differences []lineItem) {
+	// Few days ever change, and the ledger gives their series in the order in which they were billed.
+	isSame := func(a, b lineItem) bool { return a.Labels == b.Labels && math.Abs(a.Seconds-b.Seconds) <= Tolerance }
+	if slices.EqualFunc(d.Lines, billed.Lines, isSame) {
+		return nil
+	}
 	bySeries := make(map[labelSet]lineItem, len(d.Lines))
 	add := func(lines []lineItem, sign float64) {
 		for _, l := range lines {

@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/util/annotations"
 	"golang.org/x/sync/errgroup"
 
@@ -42,22 +43,34 @@ func (rd *Reader) addWarnings(a annotations.Annotations) {
 	rd.warnings = slices.Concat(rd.warnings, warnings, infos)
 }
 
-// run evaluates expr, and calls store with each sample and its time in Unix milliseconds. Calls do not overlap.
-func (rd *Reader) run(expr string, steps rules.Steps, store func(t int64, a Amount)) error {
+// evaluate calls store with the result of expr. Calls do not overlap.
+func (rd *Reader) evaluate(expr string, steps rules.Steps, store func(promql.Matrix)) error {
 	m, err := rd.query(rd.ctx, rules.Query{Expr: expr, Steps: steps, OnAnnotations: rd.addWarnings})
 	if err != nil {
 		return fmt.Errorf("query %s: %w", expr, err)
 	}
 	rd.mu.Lock()
 	defer rd.mu.Unlock()
-	for _, s := range m {
-		for _, p := range s.Floats {
-			if !math.IsNaN(p.F) {
-				store(p.T, Amount{Labels: s.Metric, Value: p.F})
+	store(m)
+	return nil
+}
+
+// run evaluates expr, and calls store with each sample and its time in Unix milliseconds. Calls do not overlap.
+func (rd *Reader) run(expr string, steps rules.Steps, store func(t int64, a Amount)) error {
+	return rd.evaluate(expr, steps, func(m promql.Matrix) {
+		for _, s := range m {
+			for _, p := range s.Floats {
+				if !math.IsNaN(p.F) {
+					store(p.T, Amount{Labels: s.Metric, Value: p.F})
+				}
 			}
 		}
-	}
-	return nil
+	})
+}
+
+// StartMatrix passes the result of expr to store by the time that Wait returns. Calls of store do not overlap.
+func (rd *Reader) StartMatrix(store func(promql.Matrix), expr string, steps rules.Steps) {
+	rd.group.Go(func() error { return rd.evaluate(expr, steps, store) })
 }
 
 // Instant runs an instant query, and appends the result to dst.
