@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { createHash } from "node:crypto";
 import { after, before } from "node:test";
 import { STALE, eventually, launchBrowser, settled, startVarve, write } from "./harness.js";
-import { alerts, button, card, shows, testsOf, unfold } from "./page.js";
+import { alerts, button, card, download, shows, testsOf, unfold } from "./page.js";
 
 const SEED = Number(process.env.VARVE_SEED ?? 1);
 const RANGES = ["1h", "7d", "30d", "1y"];
@@ -227,6 +227,7 @@ uiTest("a job's page has only the alerts of the times in which it held their har
 uiTest("a failure names the job that it has hit", inUTC, async (page) => {
   await open(page, "alerts?tab=history&tenant=anonymous&q=Protein-Fold (7)");
   await shows(card(page, "Cost of each failure").locator('td[data-title="Workload"]'), "protein-fold (7)");
+  assert.match(await download(page, button(card(page, "Cost of each failure"), "CSV")), /protein-fold \(7\)/);
 });
 
 uiTest("a past range sets apart what began after it", inUTC, async (page) => {

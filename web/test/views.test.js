@@ -133,9 +133,23 @@ uiTest("a load that is slower than the refresh gets to end", { path: "runbook" }
   await held[1].continue();
 });
 
+uiTest("a refresh that hangs is marked, and then replaced", { path: "runbook" }, async (page) => {
+  await page.clock.install();
+  await page.goto("./alerts?tab=rules");
+  await settled(page);
+  const held = [];
+  await page.route("**/api/v1/rules", (route) => (held.length ? route.continue() : held.push(route)));
+  await page.clock.runFor(31_000);
+  await eventually(() => assert.equal(held.length, 1));
+  await page.clock.fastForward(61_000);
+  await outdated(page).waitFor();
+  await page.clock.fastForward(300_000);
+  await settlesAt(page, () => outdated(page).count(), 0);
+});
+
 uiTest("a time in the address is either shown or named as ignored", { path: "runbook" }, async (page) => {
   const end = new Date((now - 600) * 1000).toISOString();
-  for (const text of [end, `${now - 600}.5`]) {
+  for (const text of [end, end.replace("Z", "+00:00"), `${now - 600}.5`]) {
     await page.goto(`./?tenant=fleet&range=1h&end=${text}`);
     await settlesAt(page, () => page.getByRole("slider", { name: "Time" }).getAttribute("max"), `${now - 600}`);
     assert.equal(await alert(page).count(), 0);
@@ -143,7 +157,9 @@ uiTest("a time in the address is either shown or named as ignored", { path: "run
   for (const [path, ignored] of [
     ["gpu?uuid=g0&", `end=${now * 1000}`],
     ["jobs?", "start=2026-11-30T14:05"],
+    [`jobs?end=${now - HOUR}&`, `start=${now}`],
     ["?", "at=yesterday"],
+    ["node?node=n1&", "end=2026-02-30T00:00:00Z"],
     ["alerts?tab=history&", "range=1.5h"],
     ["graph?g0.expr=1&", "g0.end_input=30.11.2026"],
     ["graph?g0.expr=1&", "g0.range_input=<b>1</b>"],
@@ -256,6 +272,17 @@ uiTest("a date keeps the keys that are typed into it", { path: "runbook", locale
   await settlesAt(page, () => param(page, "g0.end_input"), "2025-12-24 06:00:00");
   await page.goBack();
   await settlesAt(page, () => end.inputValue(), "2026-01-08T11:30");
+});
+
+// While it is typed, the last day passes through January, which the server refuses.
+uiTest("a date that does not exist is refused", { path: "runbook", locale: "en-US", statuses: [400] }, async (page) => {
+  await page.goto("./capacity?start=2025-11-01&end=2025-11-21");
+  const last = page.getByLabel("Last day");
+  await last.pressSequentially("11312025");
+  await page.keyboard.press("Enter");
+  await shows(alert(page), "Last day is unchanged");
+  await settlesAt(page, () => last.inputValue(), "2025-11-20");
+  await shows(page.locator(".subtitle"), "Nov 1, 2025 to Nov 20, 2025");
 });
 
 async function signIn(page, token) {

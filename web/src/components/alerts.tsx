@@ -15,8 +15,10 @@ import { Markdown } from "./markdown";
 import type { Scope } from "./panels";
 import { ExternalNote, SilenceButton, SilenceNote } from "./silences";
 
-export const useEpisodes = ({ labels, window }: Scope) =>
-  useLoad((api) => loadEpisodes(api, labels, window), [labels, window, useNow()]);
+export function useEpisodes({ labels, window }: Scope) {
+  const now = useNow(); // A past window stands still, but the episodes also say what is active now.
+  return useLoad((api) => loadEpisodes(api, labels, window), [labels, window, window.live || now]);
+}
 
 export const firingOf = (episodes: Load<Episode[]>) =>
   episodes.data?.filter((e) => e.activeNow && e.labels.alertname).map((e) => e.labels) ?? [];

@@ -1,6 +1,7 @@
 // Shows the table of budgets; see gpu/capacity/budgets.go.
 import type { VNode } from "preact";
 import { useState } from "preact/hooks";
+import { useSession } from "../lib/api";
 import { format, formatDate } from "../lib/format";
 import { max } from "../lib/math";
 import { href, param, setParams, withParams } from "../lib/url";
@@ -85,9 +86,10 @@ function Method({ report }: { report: Report }) {
   return <p class="footnote">{[note, ...warnings].join(" ")}</p>;
 }
 
-const CSV = ({ report }: { report: Report }) => (
-  <Download report={report} params={{ ...BUDGETS, department: param("department"), format: "csv" }} text="CSV" quiet />
-);
+function CSV({ report }: { report: Report }) {
+  const department = useSession().matchers.length ? "" : param("department"); // A team may not ask for one.
+  return <Download report={report} params={{ ...BUDGETS, department, format: "csv" }} text="CSV" quiet />;
+}
 
 function AccountCard(props: { report: Report; title: string; accounts: Account[]; footer?: VNode }) {
   const { report, title, accounts, footer } = props;

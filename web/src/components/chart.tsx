@@ -119,7 +119,7 @@ function Plot(props: ChartProps) {
         role="img"
         aria-label="Chart"
         style={{ height: `${props.height ?? 190}px` }}
-        onKeyDown={(event) => drawn.current && moveCursor(drawn.current, event)}
+        onKeyDown={(event) => drawn.current && moveCursor(drawn.current, lines, event)}
         onBlur={() => hideCursor(drawn.current)}
       />
       {cursor && props.times[cursor.index] && (

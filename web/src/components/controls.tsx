@@ -5,6 +5,7 @@ import { modelUUID } from "../lib/model";
 import { type Texts, hasWords, isSearchParam, wordsOf } from "../lib/search";
 import { type SetWindow, type Window, clock, formatAge, formatDuration, parseDuration, parseTime } from "../lib/time";
 import { param, setParams } from "../lib/url";
+import { DateField } from "./datefield";
 import { Badge, Icon, Notice } from "./layout";
 
 interface ChoiceProps {
@@ -146,38 +147,27 @@ export function searchFilter(name = "q") {
 interface FieldProps {
   label: string;
   value: string;
-  type?: "text" | "date" | "datetime-local";
+  type?: "date" | "datetime-local";
   placeholder?: string;
   suggestions?: string[];
   onChange(value: string): void;
 }
 
-/** An input that reports a text on Enter or on losing focus, and a date whenever it is complete. */
-export function Field({ label, value, type = "text", placeholder, suggestions, onChange }: FieldProps) {
+export const Field = ({ type, ...props }: FieldProps) =>
+  type ? <DateField type={type} {...props} /> : <TextField {...props} />;
+
+/** An input that reports its value on Enter or on losing focus. */
+function TextField({ label, value, placeholder, suggestions, onChange }: FieldProps) {
   const ref = useRef<HTMLInputElement>(null);
-  // A date that is being typed passes through others, which the page may adjust, as it does those in the future. So
-  // the field keeps its text until the user leaves either the field or the URL that the typing has led to.
-  const typedURL = useRef("");
-  const markTyped = () => (typedURL.current = location.href);
+  // A later effect would overwrite the keys that follow Enter.
   useLayoutEffect(() => {
-    if (typedURL.current !== location.href) ref.current!.value = value;
-  }, [value]);
-  const leave = () => {
-    typedURL.current = "";
     ref.current!.value = value;
-  };
+  }, [value]);
   const list = suggestions && `${label.replaceAll(" ", "-")}-list`;
-  const report = () => {
-    const input = ref.current!;
-    // While a year is being typed, it is 2, 20 and 202. The attribute min makes those dates invalid.
-    if (type === "text" || input.validity.valid) onChange(input.value);
-    if (typedURL.current) markTyped();
-  };
-  const ofDate = { min: type === "date" ? "2000-01-01" : "2000-01-01T00:00", onKeyDown: markTyped, onBlur: leave };
-  const attributes = { type: type as "text", list, ...(type === "text" ? {} : ofDate) };
+  const report = () => onChange(ref.current!.value);
   return (
     <>
-      <input ref={ref} aria-label={label} title={label} placeholder={placeholder} onChange={report} {...attributes} />
+      <input ref={ref} type="text" aria-label={label} title={label} {...{ placeholder, list }} onChange={report} />
       {list && (
         <datalist id={list}>
           {suggestions.map((s) => (

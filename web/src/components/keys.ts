@@ -1,5 +1,6 @@
 // Lets the keyboard move the cursor of a chart. uPlot knows only the mouse.
 import type uPlot from "uplot";
+import type { Value } from "../lib/api";
 import { clamp } from "../lib/math";
 
 /** How many steps each key moves the cursor. */
@@ -15,13 +16,13 @@ const distances: Record<string, number | undefined> = {
 export const hideCursor = (plot?: uPlot) => plot?.setCursor({ left: -1, top: -1 });
 
 /** Moves the cursor among the times at which some line has a value. A hidden one appears at the last of them. */
-export function moveCursor(plot: uPlot, event: KeyboardEvent) {
+export function moveCursor(plot: uPlot, lines: { values: Value[] }[], event: KeyboardEvent) {
   if (event.key === "Escape") hideCursor(plot);
   const distance = distances[event.key];
   if (!distance || event.altKey) return;
   event.preventDefault();
-  const [times, ...lines] = plot.data;
-  const stops = [...times.keys()].filter((i) => lines.some((values) => values[i] != null));
+  const [times] = plot.data;
+  const stops = [...times.keys()].filter((i) => lines.some(({ values }) => values[i] != null));
   const current = stops.indexOf(plot.cursor.idx ?? -1);
   const next = clamp((current < 0 ? stops.length : current) + distance, 0, stops.length - 1);
   // Of too many lines, the tooltip has those nearest to the cursor, which at the top are the highest.

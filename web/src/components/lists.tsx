@@ -13,7 +13,8 @@ export function Pager({ name, size, total, noun }: { name: string; size: number;
   if (!offset && total <= size) return null;
   const pages = Math.max(1, Math.ceil(total / size));
   const previous = Math.max(0, Math.min(offset - size, (pages - 1) * size));
-  const place = offset < total ? `Page ${Math.ceil(offset / size) + 1} of ${pages}` : plural(pages, "page");
+  const [before, left] = [offset, total - offset].map((rows) => Math.ceil(rows / size));
+  const place = offset < total ? `Page ${before + 1} of ${before + left}` : plural(pages, "page");
   const turnTo = (first: number) => (event: Event) => {
     setParams({ [name]: first || undefined });
     (event.target as Element).closest(".card")?.scrollIntoView(); // A page is read from its top.

@@ -6,7 +6,7 @@ import { type Unit, fileName, format, formatDate, formatMonth, formatTimeWithout
 import { tableLink } from "../lib/links";
 import { trueLast } from "../lib/math";
 import { around, during, links, states } from "../lib/model";
-import { jobName } from "../lib/runs";
+import { jobName, withoutReversals } from "../lib/runs";
 import { DAY, addDays, clock, parseTime, timeParam } from "../lib/time";
 import { type Params, appendPrices, href, param, search, setParams } from "../lib/url";
 import { Chart, type Line } from "./chart";
@@ -116,12 +116,15 @@ export function reportPath({ purchase_price = "", ...more }: Params) {
 
 const currentRange = () => ["range", "start", "end", "timezone"].map((name) => param(name)).join();
 
-/** Loads the usual report, or one with more parameters. While it is not wanted, the load has no data. */
-export function useReport(more: Params = { limit: 1000 }, isWanted = true) {
+/**
+ * Loads the usual report, or one with more parameters, and again whenever time changes. While it is not wanted, the
+ * load has no data.
+ */
+export function useReport(more: Params = { limit: 1000 }, isWanted = true, time?: number) {
   const path = isWanted && reportPath(more);
   const askedRange = currentRange();
   const load = async (api: Client) => (path ? { ...(await api.get<Report>(path)), askedRange } : undefined);
-  return useLoad(load, [path, askedRange]) as Load<Report>;
+  return useLoad(load, [path, askedRange, time]) as Load<Report>;
 }
 
 /** Returns the local midnight of a date or timestamp in the report's zone, so that it is shown as the same date. */
@@ -210,7 +213,7 @@ export function ReportControls({ report, only }: { report?: Report; only?: "rang
       <button aria-pressed={!!param("promql")} onClick={() => setParams({ promql: param("promql") ? "" : 1 })}>
         <Icon name="code" /> PromQL
       </button>
-      <Download report={report} params={{ format: "html" }} text="Report" />
+      {!param("department") && <Download report={report} params={{ format: "html" }} text="Report" />}
       <Download
         report={report}
         params={{ format: "csv", table: "focus", department: param("department") }}
@@ -464,7 +467,8 @@ export function TableCard({ id, report, period, department, filter, overrides }:
     }
     if (id.startsWith("correction") && c.id === "cause") return { ...column, wrap: true };
     const link = (row: Row) => targets[c.id]?.(labelsOf(row));
-    if (c.id === "workload") return { ...column, link, render: (row) => labelsOf(row).jobs || jobName(labelsOf(row)) };
+    if (c.id === "workload")
+      return { ...column, link, render: (row) => withoutReversals(labelsOf(row).jobs) || jobName(labelsOf(row)) };
     if (!c.unit) return { ...column, link };
     const bar = ["teams", "users", "workloads"].includes(id) && ["busy", "idle"].includes(c.id) ? c.id : undefined;
     return { ...column, unit: unitOf(c), caption: unitText(c, report), bar };

@@ -2,7 +2,7 @@
 import { createContext } from "preact";
 import { useContext, useEffect, useRef, useState } from "preact/hooks";
 import { partIn, wholeNumber } from "./search";
-import { DAY, HOUR, type Window, steps } from "./time";
+import { DAY, HOUR, MINUTE, type Window, clock, steps } from "./time";
 import { type Params, baseURL, param, search } from "./url";
 
 export type Labels = Record<string, string>;
@@ -199,7 +199,7 @@ export interface Load<T> {
   error?: Error & { status?: number };
   warnings: string[];
   loading: boolean;
-  /** Whether data belongs to earlier inputs and an earlier URL. A refresh of the same view outdates nothing. */
+  /** Whether data belongs to earlier inputs and an earlier URL, or else the refresh of its view is overdue. */
   outdated: boolean;
   retry(): void;
 }
@@ -207,19 +207,32 @@ export interface Load<T> {
 /** What a run of useLoad has yielded, with the key of its inputs and the URL at which it began. */
 type Outcome<T> = Pick<Load<T>, "data" | "error" | "warnings"> & { key?: string; url?: string };
 
+/** The run that useLoad has begun last. dueSince is earlier than started if the run replaces an unfinished one. */
+type Run = { key?: string; url?: string; attempt: number; started: number; dueSince: number };
+
+/** How long a refresh may take before the result on show counts as outdated, and before a newer one replaces it. */
+const OVERDUE = 30;
+const GIVE_UP = 5 * MINUTE;
+
 /**
- * Runs load whenever the JSON form of its inputs changes. Only a change of the URL cancels a run. Any other new inputs,
- * such as a later time, wait for it, because a load that is slower than the page's refresh would otherwise never end.
+ * Runs load whenever the JSON form of its inputs changes. A change of the URL or a retry cancels the previous run.
+ * Other new inputs, such as a later time, wait for it, or a load that is slower than the refresh would never end.
  * A slow load can pass incomplete results to preview, which are shown until there is a complete one.
  */
 export function useLoad<T>(load: (api: Client, preview: (data: T) => void) => Promise<T>, inputs: unknown[]): Load<T> {
   const [attempt, setAttempt] = useState(0);
   const [state, setState] = useState<Outcome<T>>({ warnings: [] });
   const url = location.href;
-  const run = useRef<Pick<Outcome<T>, "key" | "url">>({});
-  const isRunningForURL = run.current.key !== state.key && run.current.url === url;
-  if (!isRunningForURL) run.current = { key: JSON.stringify([inputs, attempt]), url };
-  const { key } = run.current;
+  const now = clock();
+  const run = useRef<Run>({ attempt, started: now, dueSince: now });
+  const last = run.current;
+  const isUnfinished = last.key !== state.key;
+  const goesOn = isUnfinished && last.url === url && last.attempt === attempt && now < last.started + GIVE_UP;
+  if (!goesOn) {
+    const dueSince = isUnfinished ? last.dueSince : now;
+    run.current = { key: JSON.stringify([inputs, attempt]), url, attempt, started: now, dueSince };
+  }
+  const { key, dueSince } = run.current;
   useEffect(() => {
     const controller = new AbortController();
     const api = new Client(controller.signal);
@@ -244,7 +257,8 @@ export function useLoad<T>(load: (api: Client, preview: (data: T) => void) => Pr
   const settledURL = useRef(url);
   if (!loading) settledURL.current = url;
   const isOfEarlierURL = loading && state.url !== url && settledURL.current !== url;
-  const outdated = isOfEarlierURL && state.data !== undefined;
+  const isOverdue = loading && now >= dueSince + OVERDUE;
+  const outdated = (isOfEarlierURL || isOverdue) && state.data !== undefined;
   const error = isOfEarlierURL ? undefined : state.error;
   return { ...state, error, loading, outdated, retry: () => setAttempt((n) => n + 1) };
 }

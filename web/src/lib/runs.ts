@@ -105,7 +105,10 @@ export function stateName(run: Run) {
   if (run.service && run.state === "unknown") return "Ended"; // A service has no work to complete.
   return runStates[run.condition ?? run.state] ?? run.state;
 }
-export const jobName = ({ name, workload }: Partial<Labels>) => (name ? `${name} (${workload})` : workload);
+/** Replaces the characters with which a job's name could reverse the digits of the ID after it. */
+export const withoutReversals = (text = "") => text.replace(/\p{Bidi_Control}/gu, "\ufffd");
+export const jobName = ({ name, workload }: Partial<Labels>) =>
+  name ? `${withoutReversals(name)} (${workload})` : workload;
 export const runName = ({ name, workload }: Run) => jobName({ name, workload }) || "Unnamed workload";
 export function formatWait(run: Run) {
   if (run.waitSeconds === null) return "unknown";

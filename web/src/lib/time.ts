@@ -91,13 +91,16 @@ export function useNow(interval = MINUTE) {
 }
 
 const UNIX_SECONDS = /^\d{1,10}(\.\d+)?$/;
-const RFC_3339 = /^\d{4}-\d\d-\d\d[T ]\d\d:\d\d(:\d\d(\.\d+)?)?(Z|[+-]\d\d:\d\d)$/;
+/** A plus sign that is not escaped in a URL arrives as a space. */
+const RFC_3339 = /^(\d{4}-\d\d-\d\d)[T ](\d\d:\d\d(?::\d\d(?:\.\d+)?)?)(Z|[-+ ]\d\d:\d\d)$/;
 
 /** Parses a time in either of the API's forms to whole seconds. It returns undefined if the text is invalid. */
 export function parseInstant(text: string) {
   if (UNIX_SECONDS.test(text)) return Math.floor(Number(text));
-  const time = RFC_3339.test(text) ? parseTime(text.replace(" ", "T")) : NaN;
-  return time >= 0 ? Math.floor(time) : undefined;
+  const [, date, timeOfDay, zone = ""] = text.toUpperCase().match(RFC_3339) ?? [];
+  const time = date ? parseTime(`${date}T${timeOfDay}${zone.replace(" ", "+")}`) : NaN;
+  const exists = time >= 0 && addDays(date, 0) === date; // Date.parse takes February 30 for a day in March.
+  return exists ? Math.floor(time) : undefined;
 }
 
 /** Is like parseInstant, but also takes a time in UTC without a zone, as Prometheus' URLs have it. */
@@ -106,12 +109,15 @@ export const parseQueryTime = (text: string) => parseInstant(text) ?? parseInsta
 /** Returns a parameter that holds a time, unless it is absent or invalid. */
 export const timeParam = (name: string) => parseInstant(param(name));
 
+/** Reports whether a time can be the start of the window in the URL, which ends at the present at the latest. */
+export const isBeforeEnd = (start: number) => start <= Math.min(timeParam("end") ?? Infinity, clock());
+
 /** Returns the window in the parameters end and range or start, with steps no finer than the GPU model's. */
 export function useWindow(defaultRange = 6 * HOUR, refresh = MINUTE) {
   const end = timeParam("end");
   const now = useNow(refresh);
   const start = timeParam("start");
-  const sinceStart = start && Math.max(MINUTE, Math.min(end ?? now, now) - start);
+  const sinceStart = start !== undefined && isBeforeEnd(start) && Math.max(MINUTE, Math.min(end ?? now, now) - start);
   const range = parseDuration(param("range")) || sinceStart || defaultRange;
   // The link in a notification ends some time after the alert, which may not have come yet.
   const endsInFuture = end !== undefined && end > clock();

@@ -1,5 +1,5 @@
 import type { VNode } from "preact";
-import { useMemo } from "preact/hooks";
+import { useLayoutEffect, useMemo } from "preact/hooks";
 import { Corrections, MonthlyBill } from "../components/bill";
 import { BUDGETS, Budgets } from "../components/budgets";
 import { Chart, type Line } from "../components/chart";
@@ -53,8 +53,10 @@ export function CapacityPage() {
   const tab = choice("tab", tabs);
   const own = ownReports[tab];
   const load = useReport(undefined, !own);
-  const setTab = (next: string) =>
-    setParams({ tab: next, department: byDepartment.includes(next) ? param("department") : "" });
+  const ignoresDepartment = Boolean(param("department")) && !byDepartment.includes(tab);
+  useLayoutEffect(() => {
+    if (ignoresDepartment) setParams({ department: "" }, "replaceState");
+  }, [ignoresDepartment]);
   return (
     <>
       <PageHeader
@@ -65,7 +67,7 @@ export function CapacityPage() {
         <ReportControls report={load.data} only={own?.only} />
       </PageHeader>
       <div class="controls">
-        <Segmented label="View" options={tabs} value={tab} onChange={setTab} />
+        <Segmented label="View" options={tabs} value={tab} onChange={(tab) => setParams({ tab })} />
       </div>
       {tab === "budgets" && <BudgetsTab />}
       {tab === "plan" && <Plan />}

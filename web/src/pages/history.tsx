@@ -3,7 +3,7 @@ import { TimePicker, searchWords } from "../components/controls";
 import { Badge, Card, LabelList, Loaded } from "../components/layout";
 import { NoRows, Shortened, wantsAllRows } from "../components/lists";
 import { clusterColumn } from "../components/panels";
-import { type Report, TableCard } from "../components/report";
+import { TableCard, useReport } from "../components/report";
 import { SilenceOf } from "../components/silences";
 import { Table } from "../components/table";
 import { VerdictList } from "../components/verdicts";
@@ -29,7 +29,8 @@ function PastAlerts({ window }: { window: Window }) {
   const words = searchWords();
   const wantsAll = wantsAllRows("episodes");
   const now = useNow(5 * MINUTE);
-  const load = useLoad((api) => loadFleetEpisodes(api, words, window, wantsAll), [words, window, wantsAll, now]);
+  const inputs = [words, window, wantsAll, window.live || now];
+  const load = useLoad((api) => loadFleetEpisodes(api, words, window, wantsAll), inputs);
   const subject = (e: Episode) => subjectOf(e.labels, around(e.start, e.end));
   const otherLabels = ({ labels: { alertname: _name, severity: _severity, ...others } }: Episode) => others;
   return (
@@ -90,7 +91,7 @@ function PastFailures({ window }: { window: Window }) {
     end: Math.ceil(window.end / HOUR) * HOUR,
     timezone: Intl.DateTimeFormat().resolvedOptions().timeZone,
   };
-  const load = useLoad((api) => api.get<Report>("capacity", { ...period, limit: 1000 }), [window]);
+  const load = useReport({ ...period, limit: 1000 }, true, window.end);
   return (
     <Loaded load={load} what="the failures">
       {(report) =>

@@ -19,7 +19,7 @@ import { format, formatSpan, plural } from "../lib/format";
 import { sum } from "../lib/math";
 import { type State, around, during, links, states } from "../lib/model";
 import { type Owner, findWorkloads, loadOwner } from "../lib/owners";
-import type { Run } from "../lib/runs";
+import { type Run, jobName } from "../lib/runs";
 import { HOUR, MINUTE, type Window, formatDuration, formatLookback, setWindow, useWindow } from "../lib/time";
 import { markEstimate, param, setParams } from "../lib/url";
 import {
@@ -54,7 +54,7 @@ function WorkloadView() {
   return (
     <>
       <PageHeader
-        title={owner.data?.name ? `${owner.data.name} (${labels.workload})` : labels.workload || "Unnamed workload"}
+        title={jobName({ name: owner.data?.name, workload: labels.workload }) || "Unnamed workload"}
         above={<Crumbs labels={labels} levels={["cluster", "team"]} />}
         below={load.data && (runs.data || runs.error) && describeRun(load.data, runs.data?.runs)}
       >
