@@ -119,8 +119,9 @@ func decodeStatement(data []byte) (*statement, error) {
 		statement
 	}
 	err := decodeGzipped(data, &stored)
-	if err != nil { // A newer format may have changed the types of fields. If the header is corrupt too, err says so.
-		_ = decodeGzipped(data, &stored.header)
+	// A newer format may have changed the types of fields. But the format of a damaged object means nothing.
+	if isDamaged := err != nil && decodeGzipped(data, &stored.header) != nil; isDamaged {
+		return nil, err
 	}
 	if err := format.Check(fmt.Appendf(nil, `{"format":%d}`, stored.Format)); err != nil {
 		return nil, err

@@ -70,3 +70,21 @@ func TestChecksumOfStatementIsVerified(t *testing.T) {
 	_, err = decodeStatement(data)
 	require.ErrorContains(t, err, "checksum")
 }
+
+func TestStatementWithDamagedFormatIsReadFromItsCopy(t *testing.T) {
+	bkt := objstore.NewInMemBucket()
+	j := journal{bucket: bkt, tenant: "a"}
+	require.NoError(t, j.append(t.Context(), &statement{Month: "2026-11"}))
+
+	var data bytes.Buffer
+	w, err := gzip.NewWriterLevel(&data, gzip.NoCompression)
+	require.NoError(t, err)
+	_, err = w.Write([]byte(`{"format":1,"month":"2026-11"}`))
+	require.NoError(t, errors.Join(err, w.Close()))
+	damaged := bytes.Replace(data.Bytes(), []byte(`"format":1`), []byte(`"format":3`), 1)
+	require.NoError(t, bkt.Upload(t.Context(), j.name(1), bytes.NewReader(damaged)))
+
+	s, err := j.read(t.Context(), 1)
+	require.NoError(t, err)
+	require.Equal(t, "2026-11", s.Month)
+}
