@@ -119,19 +119,23 @@ func (r *Request) isChosen(department string) bool {
 	return r.department == "" || r.department == cmp.Or(department, noDepartment)
 }
 
-// covers is like isChosen for time that may lack a team. Such time is in no department, not even in noDepartment.
-func (r *Request) covers(team, department string) bool {
-	return r.isChosen(department) && (team != "" || r.department == "")
-}
+// covers is like isChosen for a request that names a department. Time without a team is not even in noDepartment.
+func (r *Request) covers(team, department string) bool { return team != "" && r.isChosen(department) }
 
 // chosen returns the amounts of the request's department. They must be from the charges, which have that label.
 func (r *Request) chosen(seconds tally.Amounts) tally.Amounts {
+	if r.department == "" {
+		return seconds
+	}
 	isOfOther := func(x tally.Amount) bool { return !r.covers(x.Get("team"), x.Get(billing.DepartmentLabel)) }
 	return slices.DeleteFunc(slices.Clone(seconds), isOfOther)
 }
 
 // chosenDebts returns the debts of the request's department, which has its cents of the bill of a team that has moved.
 func (b builder) chosenDebts() billing.Debts {
+	if b.department == "" {
+		return b.charges.Debts
+	}
 	isOfOther := func(d *billing.Debt) bool { return !b.covers(d.Team, d.Department) }
 	return slices.DeleteFunc(slices.Clone(b.charges.Debts), isOfOther)
 }
