@@ -97,7 +97,7 @@ func (r *Report) mostWaste(byCost bool) Finding {
 
 func (r *Report) failureCost() Finding {
 	failures := r.records("failures")
-	if len(failures) == 0 {
+	if len(failures) == 0 || failures[0]["lost"] == nil { // Hidden hours must not add up to 0.
 		return Finding{}
 	}
 	hours := func(id string) string {

@@ -26,7 +26,7 @@ var origins = []struct {
 }{
 	{"total busy idle stalled blocked unhealthy unknown", ledger.TeamSeconds, ""},
 	{"totalCost teamCost operatorCost wasteCost", ledger.TeamSeconds, ""},
-	{"lost failureCost", ledger.GPUSeconds, ""},
+	{"lost missing failureCost", ledger.GPUSeconds, ""},
 	{"free unavailable unattributedCost", ledger.TeamSeconds, hardwareLabels},
 	{"failures recentFailures failureRate", failure.MetricFailedParts, hardwareLabels},
 	{"fragmentation", ledger.StrandedSeconds, "cluster model"},

@@ -93,3 +93,26 @@ func TestReportIsIndependentOfWhatMatchersExclude(t *testing.T) {
 		}
 	}
 }
+
+func TestReportSaysWhatMatchersHide(t *testing.T) {
+	t.Parallel()
+	h := newFleetWithSecret(t, 50, true)
+	t.Run("runs need no backfill", func(t *testing.T) {
+		m := labels.MustNewMatcher(labels.MatchNotEqual, "node", "secret")
+		page := fetchData[runs.Page](t, h, runsOnMonday, m)
+		require.Empty(t, page.Runs)
+		for _, notes := range [][]string{page.Notes, fetchData[Report](t, h, "/?"+onMonday, m).Notes} {
+			text := strings.Join(notes, " ")
+			require.Contains(t, text, "Runs and goodput are hidden, because this credential has a matcher on node")
+			require.NotContains(t, text, "backfill")
+		}
+	})
+	t.Run("the ledger is not empty, and a failure is not free", func(t *testing.T) {
+		report := fetchData[Report](t, h, "/?"+onMonday, labels.MustNewMatcher(labels.MatchNotEqual, "pod", "other"))
+		text := strings.Join(report.Notes, " ")
+		require.Contains(t, text, "GPU-hours and costs are hidden, because this credential has a matcher on pod")
+		require.NotContains(t, text, "no entries")
+		require.Equal(t, []string{"- | -"}, report.lines("failures", "lost missing"))
+		require.Empty(t, report.Findings)
+	})
+}

@@ -647,6 +647,9 @@ func (b builder) notes() []string {
 }
 
 func (b builder) ledgerNotes() []string {
+	if notes := b.DescribeUnchecked("GPU-hours and costs", ledger.TeamSeconds); notes != nil {
+		return notes
+	}
 	if len(b.data.teams) == 0 && !b.FirstProvisional(b.Start, b.End).IsZero() {
 		return []string{"The ledger has no entries in this time range yet. They are being computed, so try again later."}
 	}

@@ -398,8 +398,11 @@ func (r request) runNotes(ctx context.Context, query rules.QueryFunc, shown []*R
 	return append(notes, tally.DescribeProvisional(r.FirstProvisional(r.Start, r.End))...), nil
 }
 
-// DescribeMissing returns a note if the ledger has workloads in hours that have no runs.
+// DescribeMissing returns a note if the ledger has workloads in hours that have no runs, or if runs are hidden.
 func DescribeMissing(ctx context.Context, query rules.QueryFunc, s tally.Scope) ([]string, error) {
+	if notes := s.DescribeUnchecked("Runs and goodput", run.TeamSeconds); notes != nil {
+		return notes, nil
+	}
 	allocated := s.SumOver(ledger.TeamSeconds, time.Hour, nil, tally.InState(tally.AllocatedStates...))
 	missing := tally.Timeline{}
 	rd := tally.NewReader(ctx, query)

@@ -1,6 +1,7 @@
 package tally
 
 import (
+	"fmt"
 	"slices"
 	"strings"
 
@@ -83,4 +84,14 @@ func (s *Scope) Restrict(r tenant.Restriction) {
 func (s *Scope) UncheckedLabels(metric string) []string {
 	isChecked := func(label string) bool { return !sumLacks(s.Metric(metric), label) }
 	return slices.DeleteFunc(slices.Clone(s.restricted), isChecked)
+}
+
+// DescribeUnchecked returns a note if a metric has UncheckedLabels. subject names its figures, in the plural.
+func (s *Scope) DescribeUnchecked(subject, metric string) []string {
+	unchecked := s.UncheckedLabels(metric)
+	if len(unchecked) == 0 {
+		return nil
+	}
+	return []string{fmt.Sprintf("%s are hidden, because this credential has a matcher on %s, and they are not recorded "+
+		"by that label.", subject, unchecked[0])}
 }
