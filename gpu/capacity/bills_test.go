@@ -2,9 +2,11 @@ package capacity
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"net/http"
+	"strings"
 	"testing"
 	"time"
 
@@ -71,7 +73,10 @@ func TestReadinessPredictsClosing(t *testing.T) {
 				require.Contains(t, c.post(path, http.StatusBadRequest), tc.reason)
 				return
 			}
-			c.post(path, http.StatusOK)
+			var statement struct{ Data struct{ Notes []string } }
+			require.NoError(t, json.Unmarshal([]byte(c.post(path, http.StatusOK)), &statement))
+			require.Equal(t, statement.Data.Notes, got.Notes)
+			require.Contains(t, strings.Join(got.Notes, " "), "was not checked")
 			closed := billing.Readiness{Tenant: "acme", Status: "closed", Next: "2026-04"}
 			require.Equal(t, closed, c.readiness(tc.month))
 			require.Equal(t, closed, c.readiness(tc.month, ofTeam("bees")))

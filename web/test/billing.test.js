@@ -153,6 +153,7 @@ uiTest("a month is picked, and closed with its command", { path: "capacity?tenan
   };
   await press(page, link(bill(page), BILLING.name));
   await shows(bill(page), `${BILLING.name} Ready to close`);
+  await shows(bill(page), /was not checked.*Teams are charged/);
   await close(BILLING);
 
   await page.goto(`./${billingOf(DAMAGED)}`);

@@ -43,6 +43,8 @@ type Readiness struct {
 	Status string `json:"status"`
 	Reason string `json:"reason,omitempty"` // Why Close would refuse.
 	Next   string `json:"next,omitempty"`   // The month after the last closed one.
+	// Notes are those with which Close would succeed, such as the checks that it cannot run.
+	Notes []string `json:"notes,omitempty"`
 }
 
 // Readiness runs the checks of Close on the book's month, and stores nothing. obstacle is the caller's own reason to
@@ -71,13 +73,16 @@ func (bk *Book) Readiness(
 	return r, nil
 }
 
-// tryClosing sets the status of an open month, and the reason.
+// tryClosing sets the status of an open month, and the reason and the notes.
 func (bk *Book) tryClosing(ctx context.Context, query rules.QueryFunc, r *Readiness) error {
-	_, err := bk.close(ctx, query, false)
+	s, err := bk.close(ctx, query, false)
 	r.Status = "ready"
 	if bk.isRefusal(err) && !bk.isProvisional() { // Provisional hours are better waited for than forced.
 		r.Status, r.Reason = "needs-force", err.Error()
-		_, err = bk.close(ctx, query, true)
+		s, err = bk.close(ctx, query, true)
+	}
+	if err == nil {
+		r.Notes = slices.Concat(s.Notes, bk.review(s))
 	}
 	if !bk.isRefusal(err) {
 		return err

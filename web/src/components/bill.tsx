@@ -4,13 +4,13 @@ import { command } from "../lib/failures";
 import { formatMonth } from "../lib/format";
 import { baseURL, param, setParams, withParams } from "../lib/url";
 import { Select } from "./controls";
-import { Badge, Card, Loaded } from "./layout";
+import { Badge, Card, Loaded, Notice } from "./layout";
 import { type Report, type Row, TableCard, monthOptions, targetsOf } from "./report";
 
 const statuses = {
   closed: { label: "Closed", tone: "good", text: "Its bill is final. Any later change is billed as a correction." },
   open: { label: "Open", tone: undefined, text: "Its bill can still change." },
-  ready: { label: "Ready to close", tone: "good", text: "It passes all checks. Closing makes its bill final." },
+  ready: { label: "Ready to close", tone: "good", text: "No check has failed. Closing makes its bill final." },
   "needs-force": { label: "Needs --force", tone: "warning", text: "" },
   blocked: { label: "Cannot be closed", tone: "warning", text: "" },
 } as const;
@@ -19,6 +19,7 @@ interface Readiness {
   tenant: string;
   status: keyof typeof statuses;
   reason?: string;
+  notes?: string[];
   /** The month after the last closed one. */
   next?: string;
 }
@@ -59,6 +60,9 @@ function Closing({ month }: { month: string }) {
               <b>{formatMonth(month)}</b> <Badge tone={tone}>{label}</Badge>{" "}
               {readiness.reason?.replace(/^cannot close [^:]*: (.)/, (_, first) => first.toUpperCase()) ?? text}
             </p>
+            {readiness.notes?.map((note) => (
+              <Notice key={note}>{note}</Notice>
+            ))}
             <NextStep month={month} {...readiness} />
           </>
         );
@@ -94,11 +98,12 @@ export function Corrections({ report }: { report: Report }) {
       {month}
     </a>,
   ];
+  const department = param("department"); // The totals by cause are not known by department.
   const changed = { render: ([, months]: Row) => <span>{String(months).split(", ").map(link)}</span> };
   return (
     <>
-      <TableCard id="correction-totals" report={report} overrides={{ changed }} />
-      <TableCard id="corrections" report={report} />
+      {!department && <TableCard id="correction-totals" report={report} overrides={{ changed }} />}
+      <TableCard id="corrections" report={report} department={department} />
     </>
   );
 }

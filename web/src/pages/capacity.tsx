@@ -131,7 +131,10 @@ function ReportView({ report }: { report: Report }) {
       </>
     ),
     billing: param("department") ? (
-      <Departments report={report} />
+      <>
+        <Departments report={report} />
+        <Corrections report={report} />
+      </>
     ) : (
       <>
         <MonthlyBill report={report} />
