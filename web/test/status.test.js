@@ -18,7 +18,9 @@ const credentials = Object.entries({
   robotics: { tenants: ["anonymous"], scopes: ["read"], matchers: '{team="robotics"}' },
 }).map(([name, grant]) => ({ name, token_sha256: createHash("sha256").update(name).digest("hex"), ...grant }));
 const crowded = { max_series: 100 };
-const limits = { tenants: { old: crowded, young: crowded, fast: { ingestion_rate: 1, ingestion_burst_size: 1 } } };
+const limits = {
+  tenants: { old: crowded, open: crowded, young: crowded, fast: { ingestion_rate: 1, ingestion_burst_size: 1 } },
+};
 
 const directory = mkdtempSync(join(tmpdir(), "varve-status-"));
 const start = (...args) =>
@@ -98,18 +100,19 @@ uiTest("figures refresh, except in a hidden tab", { path: "status?tenant=live" }
   await shows(tile(page, "Active series"), /^9$/);
 });
 
-uiTest("a refresh waits for a slow answer", { path: "status" }, async (page) => {
+uiTest("a refresh waits for a slow answer", { path: "runbook" }, async (page) => {
   await page.clock.install();
   const held = [];
-  await page.route("**/status/tenant", (route) => held.push(route));
-  await page.reload();
+  await page.route("**/status/tenant", (route) => held.push(route), { times: 1 });
+  let requests = 0;
+  page.on("request", (request) => (requests += request.url().endsWith("/status/tenant")));
+  await page.goto("./status");
   await eventually(() => assert.equal(held.length, 1));
   await shows(tile(page, "Active series"), /^\d/);
   await Promise.all([page.waitForResponse(/status\/tsdb/), page.clock.fastForward("01:00")]);
-  assert.equal(held.length, 1);
+  assert.equal(requests, 1);
   await held[0].continue();
   await shows(tile(page, "Rejected"), /^0$/);
-  await page.unrouteAll();
 });
 
 async function rejectAndRestart(t) {
@@ -162,6 +165,26 @@ uiTest("the series limit names the metric and label that grew", { path: "status?
   assert.doesNotMatch(await page.locator("main").innerText(), /innocent/);
   await link(alert(page), "requests").click();
   await shows(card(page, "Values by label"), /Of one metric.*path/);
+});
+
+uiTest("a runaway that begins while the page is open is named", { path: "status?tenant=open" }, async (page) => {
+  await send("open", seriesOf(20, steady, [240, 0]));
+  await controlClock(page);
+  await shows(tile(page, "Active series"), /^20$/);
+  // The page learns of the rejection before its list of metrics is refreshed.
+  const stale = await (
+    await page.request.get("./api/v1/status/tsdb?limit=30", { headers: as("admin", "open") })
+  ).json();
+  await page.route("**/status/tsdb?*", (route) => route.fulfill({ json: stale }), { times: 1 });
+  await assert.rejects(
+    send(
+      "open",
+      seriesOf(101, (id) => ({ __name__: "runaway", id })),
+    ),
+    /series limit/,
+  );
+  await page.clock.fastForward(15_000);
+  await shows(alert(page), /runaway grew most, from 0 to 80/);
 });
 
 uiTest("without earlier samples, nothing is said to have grown", { path: "status?tenant=young" }, async (page) => {

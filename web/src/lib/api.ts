@@ -195,7 +195,7 @@ export class Client {
 export interface Load<T> {
   /** The latest result. It stays while the next one loads, so that views do not flicker. */
   data?: T;
-  /** Why the latest run has failed. It stays while the same view is loaded again. */
+  /** Why the latest run has failed. It stays during a refresh of the same view. */
   error?: Error & { status?: number };
   warnings: string[];
   loading: boolean;
@@ -215,12 +215,18 @@ const OVERDUE = 30;
 const GIVE_UP = 5 * MINUTE;
 
 /**
- * Runs load whenever the JSON form of its inputs changes. A change of the URL or a retry cancels the previous run.
- * Other new inputs, such as a later time, wait for it, or a load that is slower than the refresh would never end.
+ * Runs load whenever the JSON form of its inputs changes. A change of the URL or a retry cancels the previous run,
+ * as does a change of reruns, which counts the user's own requests. Other new inputs, such as a later time, wait for
+ * the run, or a load that is slower than the refresh would never end.
  * A slow load can pass incomplete results to preview, which are shown until there is a complete one.
  */
-export function useLoad<T>(load: (api: Client, preview: (data: T) => void) => Promise<T>, inputs: unknown[]): Load<T> {
-  const [attempt, setAttempt] = useState(0);
+export function useLoad<T>(
+  load: (api: Client, preview: (data: T) => void) => Promise<T>,
+  inputs: unknown[],
+  reruns = 0,
+): Load<T> {
+  const [retries, setRetries] = useState(0);
+  const attempt = retries + reruns;
   const [state, setState] = useState<Outcome<T>>({ warnings: [] });
   const url = location.href;
   const now = clock();
@@ -260,7 +266,11 @@ export function useLoad<T>(load: (api: Client, preview: (data: T) => void) => Pr
   const isOverdue = loading && now >= dueSince + OVERDUE;
   const outdated = (isOfEarlierURL || isOverdue) && state.data !== undefined;
   const error = isOfEarlierURL ? undefined : state.error;
-  return { ...state, error, loading, outdated, retry: () => setAttempt((n) => n + 1) };
+  const retry = () => {
+    setState((shown) => ({ ...shown, error: undefined }));
+    setRetries((n) => n + 1);
+  };
+  return { ...state, error, loading, outdated, retry };
 }
 
 export const escapeRegex = (text: string) => text.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&");

@@ -5,7 +5,7 @@ import { Card, Icon, Loaded, Tile } from "../components/layout";
 import { NoRows } from "../components/lists";
 import { Panel } from "../components/panels";
 import { type Column, Table } from "../components/table";
-import { type Load, escapeRegex, selector, useLoad, useSession } from "../lib/api";
+import { type Client, type Load, escapeRegex, selector, useLoad, useSession } from "../lib/api";
 import { format, formatTime } from "../lib/format";
 import { type Growth, MAX_COUNTED, labelGrowth, metricGrowth, unrecorded } from "../lib/growth";
 import { useLive } from "../lib/live";
@@ -31,11 +31,13 @@ const periods = { "1h": "1h", "1d": "1d", "7d": "7d", "30d": "30d" };
 /** Counting takes longer the more series there are, so a large tenant's figures refresh less often. */
 const refreshInterval = (series: number) => (series <= MAX_COUNTED ? MINUTE : 10 * MINUTE);
 
+export const loadHead = (api: Client) => api.get<HeadStatus>("status/tsdb", { limit: TOP });
+
 export function useHead() {
   const [series, setSeries] = useState(0);
   // The totals cost far less than the table of metrics.
   return useLive(refreshInterval(series) / 4, async (api) => {
-    const head = await api.get<HeadStatus>("status/tsdb", { limit: TOP });
+    const head = await loadHead(api);
     setSeries(head.headStats.numSeries);
     return head;
   });

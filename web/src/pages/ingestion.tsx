@@ -8,7 +8,7 @@ import { MAX_COUNTED, findRunaway } from "../lib/growth";
 import { max, sum } from "../lib/math";
 import { HOUR, MINUTE, clock, formatAge } from "../lib/time";
 import { withParams } from "../lib/url";
-import type { HeadStatus } from "./cardinality";
+import { type HeadStatus, loadHead } from "./cardinality";
 
 /** See cmd/varve/status.go and distributor/status_sum.go. Times are in milliseconds. */
 export interface IngestionStatus {
@@ -35,7 +35,11 @@ export function SeriesLimit({ ingestion, head }: IngestionStatus & { head: HeadS
   const [asked, setAsked] = useState(false);
   const searches = time > 0 && (asked || head.headStats.numSeries <= MAX_COUNTED);
   const { data, error } = useLoad(
-    async (api) => (searches ? findRunaway(api, head.seriesCountByMetricName, time) : undefined),
+    async (api) => {
+      if (!searches) return undefined;
+      // The page's own list of the largest metrics can be from before the runaway began.
+      return findRunaway(api, (await loadHead(api)).seriesCountByMetricName, time);
+    },
     [searches, Math.floor(time / (10 * MINUTE))], // Rejections go on, but their cause seldom changes.
   );
   if (!time) return null;

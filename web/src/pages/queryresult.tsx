@@ -58,7 +58,8 @@ export function GraphView(props: Props & { isStepChosen: boolean; stacked: boole
       const answer = await evaluateOver(api, expr, window, !isStepChosen);
       return { answer, ...toGraph(answer) };
     },
-    [expr, window, isStepChosen, props.runs],
+    [expr, window, isStepChosen],
+    props.runs,
   );
   return (
     <Loaded load={load} what="the result" edited={props.edited}>
@@ -103,7 +104,7 @@ const samplesText = (s: RawSeries) =>
     .join("\n");
 
 export function TableView({ id, expr, window, runs, edited }: Props) {
-  const load = useLoad((api) => evaluateAt(api, expr, window.end), [expr, window.end, runs]);
+  const load = useLoad((api) => evaluateAt(api, expr, window.end), [expr, window.end], runs);
   // The value follows the labels that tell the rows apart, so that it is in view however many others there are.
   const { leading, trailing } = useMemo(() => {
     const sets = load.data?.series.map((s) => s.metric) ?? [];
@@ -145,7 +146,7 @@ export function TableView({ id, expr, window, runs, edited }: Props) {
 
 export function PlanView({ expr, window, runs, edited, analyze }: Props & { analyze: boolean }) {
   const params = { query: expr, ...stepParams(window), analyze: String(analyze) };
-  const load = useLoad((api) => api.post<{ text: string }>("explain", params), [params, runs]);
+  const load = useLoad((api) => api.post<{ text: string }>("explain", params), [params], runs);
   return (
     <Loaded load={load} what="the plan" edited={edited}>
       {({ text }) => <pre>{text}</pre>}
