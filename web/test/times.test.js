@@ -228,6 +228,8 @@ uiTest("a failure names the job that it has hit", inUTC, async (page) => {
   await open(page, "alerts?tab=history&tenant=anonymous&q=Protein-Fold (7)");
   await shows(card(page, "Cost of each failure").locator('td[data-title="Workload"]'), "protein-fold (7)");
   assert.match(await download(page, button(card(page, "Cost of each failure"), "CSV")), /protein-fold \(7\)/);
+  await card(page, "Cost of each failure").locator('td[data-title="From"] a').first().click();
+  await shows(card(page, "Jobs").locator('td[data-title="Name"]'), "protein-fold");
 });
 
 uiTest("a past range sets apart what began after it", inUTC, async (page) => {
@@ -263,6 +265,28 @@ uiTest("a time is not given as unbroken if its minutes cannot be read", inUTC, a
   await open(page, `${RUN}&range=30d`);
   const [text] = await textsOf(page.locator("main"));
   assert.match(text, new RegExp(`was blocked \\(.* to ${utc(33)}, possibly with breaks\\)`));
+});
+
+uiTest("a ledger with long steps shows one wait, and not one for each step", inUTC, async (page) => {
+  const [first, last] = [-400, -220].map((minute) => minute - ((origin / 60 + minute) % 30));
+  const halfHourly = (name, labels, from, value) => ({
+    labels: { __name__: `sparse:${name}`, ...labels },
+    samples: Array.from({ length: (last - from) / 30 + 1 }, (_, i) => [at(from + 30 * i), value]),
+  });
+  const labels = { cluster: "east", team: "biology", workload: "9" };
+  const ledger = [
+    halfHourly("ledger_recorded_seconds", {}, first - 120, 1800),
+    halfHourly("ledger_workload_seconds", { ...labels, state: "busy" }, first - 60, 1800),
+    halfHourly("ledger_workload_seconds", { ...labels, state: "blocked" }, first, 1800),
+  ];
+  await write(varve.url, ledger, { Authorization: "Bearer admin", "X-Scope-OrgID": "anonymous" });
+  // Only the model may write varve:*, so the page reads other names.
+  await page.route(/\/query(_range)?$/, (route) =>
+    route.continue({ postData: route.request().postData().replaceAll("varve%3A", "sparse%3A") }),
+  );
+  await open(page, `workload?${new URLSearchParams(labels)}&tenant=anonymous&range=1d`);
+  const [text] = await textsOf(page.locator("main"));
+  assert.ok(text.includes(`This workload was blocked (${utc(first - 30)} to ${utc(last)}).`), text);
 });
 
 uiTest("another team's job is not found, or not yours", { path: RUN, token: "physics" }, async (page) => {

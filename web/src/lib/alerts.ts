@@ -25,6 +25,7 @@ import {
   isStartOf,
   isTime,
   loadExtents,
+  loadLedgerSpans,
   loadSpans,
   overHours,
 } from "./spans";
@@ -251,7 +252,7 @@ function loadHolds(api: Client, entries: string, by: string, spans: Span[], wind
   const own = matchers ? also(entries, matchers) : entries;
   const end = max(spans.map((span) => span.last));
   const range = end - Math.max(min(spans.map(startOf)), window.end - window.range) + LOOKBACK;
-  return loadSpans(api, { samples: (over) => `max by (${by}) (${over(own)})` }, makeWindow(range, end, end));
+  return loadLedgerSpans(api, { samples: (over) => `max by (${by}) (${over(own)})` }, makeWindow(range, end, end));
 }
 
 /** Drops the spans in which a subject had no entries, such as a node's alert after a job's end or in its break. */

@@ -3,6 +3,7 @@ import { type Client, type Labels, type Matchers, type Sample, selector } from "
 import { isoTime } from "./format";
 import { groupBy, max } from "./math";
 import { ledger } from "./model";
+import { RUN_INFO } from "./owners";
 import { HOUR, type Window, formatDuration, makeWindow, parseTime } from "./time";
 import { baseURL } from "./url";
 
@@ -99,8 +100,12 @@ export async function loadFailure(api: Client, id: string, now: number) {
   ]);
   if (!record && !holders.length && losses.every(isMereSilence)) return null;
   const cluster = (record ?? losses.at(0) ?? holders[0]).labels.cluster ?? "";
+  const workload = [...new Set([...losses, ...holders].flatMap((s) => s.labels.workload ?? []))];
+  const runs = `max_over_time(${RUN_INFO}${selector({ cluster, workload })}[${window.range}s])`;
+  const named = workload.length ? await api.query(`group by (workload, job_name) (${runs})`, window.end) : [];
   return {
     id,
+    jobNames: new Map(named.filter((s) => s.labels.job_name).map((s) => [s.labels.workload, s.labels.job_name])),
     holders,
     cluster,
     start,

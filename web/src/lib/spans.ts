@@ -43,6 +43,9 @@ export const LOOKBACK = 5 * MINUTE;
 /** The most days that are read again. This bounds the raw samples that a long range reads. */
 const MAX_CLOSE_DAYS = 31;
 
+/** The API allows 11,000 steps. */
+const MAX_HOURS = 10_500;
+
 export const isTime = (value?: number): value is number => value !== undefined && value > 1;
 
 /** Returns the window whose steps cover the time after from, up to to. Aggregates answer whole hours exactly. */
@@ -68,7 +71,7 @@ export async function loadExtents(api: Client, series: string, by: string, windo
 }
 
 interface Options {
-  /** The longest range that is first read by the hour. The API allows 11,000 steps, which suits only few series. */
+  /** The longest range that is first read by the hour. The default suits only few series. */
   maxHours?: number;
   /** The records without any costly condition that selects among their series. Each day's closer read uses these. */
   unfiltered?: Records;
@@ -79,7 +82,7 @@ interface Options {
  * an hour beyond the window, or a day if it has more than maxHours.
  */
 export async function loadSpans(api: Client, records: Records, window: Window, options: Options = {}) {
-  const { maxHours = 10_500, unfiltered = records } = options;
+  const { maxHours = MAX_HOURS, unfiltered = records } = options;
   const from = window.end - window.range;
   const coarse = await loadPieces(api, records, cover(from, window.end, window.range > maxHours * HOUR ? DAY : HOUR));
   const unclear = coarse.filter((piece) => piece.mayHaveBreaks).sort((a, b) => b.from - a.from);
@@ -95,6 +98,33 @@ export async function loadSpans(api: Client, records: Records, window: Window, o
   const pieces = coarse.flatMap((piece) => closer.get(piece) ?? piece);
   const spans = [...groupBy(pieces, (p) => selector(p.labels)).values()].flatMap(join);
   return spans.filter((span) => span.first <= window.end && span.last > from);
+}
+
+/**
+ * Is like loadSpans for the ledger, whose samples each book the step before them. Its steps can be longer than
+ * LOOKBACK, as in the demo's history, so that each sample would seem to be an occurrence of its own.
+ */
+export async function loadLedgerSpans(api: Client, records: Records, window: Window) {
+  const spans = await loadSpans(api, records, window);
+  const lone = spans.filter((span) => span.first === span.last).map((span) => span.first);
+  if (!lone.length) return spans;
+  const step = max(lone) - min(lone) > MAX_HOURS * HOUR ? DAY : HOUR;
+  const covered = cover(min(lone) - 1, max(lone), step);
+  const [lengths] = await api.queryRange(`min(min_over_time(varve:ledger_recorded_seconds[${step}s]))`, covered);
+  const stepAt = (time: number) => lengths?.values[Math.ceil((time - covered.end + covered.range) / step)] ?? 0;
+
+  const joined: Span[] = [];
+  for (const span of spans) {
+    const interval = stepAt(span.first);
+    const previous = joined.at(-1);
+    const isOfSameSeries = previous && selector(previous.labels) === selector(span.labels);
+    if (interval <= LOOKBACK) joined.push(span);
+    else if (isOfSameSeries && span.first - previous.last <= interval) {
+      previous.last = span.last;
+      previous.mayHaveBreaks ||= span.mayHaveBreaks;
+    } else joined.push({ ...span, interval });
+  }
+  return joined;
 }
 
 /** The most values that a matcher lists, since the size of a query is limited. */

@@ -14,7 +14,7 @@ import {
   overStep,
   reading,
 } from "./model";
-import { LOOKBACK, type Span, loadExtents, loadSpans } from "./spans";
+import { LOOKBACK, type Span, loadExtents, loadLedgerSpans } from "./spans";
 import { HOUR, MINUTE, type Window, formatDuration, parseTime, withLastStep } from "./time";
 import { appendPrices, search } from "./url";
 
@@ -88,7 +88,7 @@ export async function loadWorkload(api: Client, labels: Labels, window: Window) 
   const waiting = `varve:ledger_workload_seconds${selector({ ...labels, state: WAITING })}`;
   const [[held], spans, current, seconds, joules, serving] = await Promise.all([
     loadExtents(api, entries, "", window),
-    loadSpans(api, { samples: (over) => `max by (${by}) (${over(waiting)})` }, window),
+    loadLedgerSpans(api, { samples: (over) => `max by (${by}) (${over(waiting)})` }, window),
     api.query(`group by (${by}) (${entries})`, window.end),
     api.query(ledger("workload_seconds", match, by, window.range), window.end),
     api.query(ledger("gpu_joules", match, "", window.range), window.end),

@@ -146,7 +146,7 @@ function Evidence({ failure: { reasons, outages }, record }: { failure: Failure;
   );
 }
 
-function Jobs({ failure: { losses, holders, start, record } }: { failure: Failure }) {
+function Jobs({ failure: { losses, holders, jobNames, start, record } }: { failure: Failure }) {
   const owned = [...losses, ...holders].filter((s) => s.labels.workload);
   const jobs = [...groupBy(owned, (s) => `${s.labels.team}\n${s.labels.workload}`).values()]
     .map((losses) => ({ labels: losses[0].labels, losses }))
@@ -165,6 +165,7 @@ function Jobs({ failure: { losses, holders, start, record } }: { failure: Failur
         empty="None."
         columns={[
           { ...columns.workload, link: (job) => links.workload(job.labels, around(start, record?.end)) },
+          { title: "Name", value: (job) => jobNames.get(job.labels.workload) },
           ...lost,
         ]}
       />
