@@ -186,6 +186,13 @@ uiTest("the arrow keys read a chart", { path: "runbook", timezoneId: "UTC" }, as
   }
   await page.keyboard.press("Tab");
   await page.getByRole("tooltip").waitFor({ state: "detached" });
+
+  const lines = Array.from({ length: 12 }, (_, i) => `label_replace(vector(${i}), "line", "l${i}x", "", "")`);
+  await page.goto(`./graph?${new URLSearchParams({ "g0.expr": lines.join(" or ") })}`);
+  await page.getByRole("img", { name: "Chart" }).press("End");
+  await shows(page.getByRole("tooltip"), "l11x");
+  for (let i = 0; i < 100; i++) await page.keyboard.press("ArrowDown");
+  await shows(page.getByRole("tooltip"), "l0x");
 });
 
 const ruleFile = (expr) => `groups: [{name: g, rules: [{alert: A, expr: ${expr}}]}]`;
@@ -271,7 +278,7 @@ uiTest("a date keeps the keys that are typed into it", { path: "runbook", locale
   await page.keyboard.type("242025");
   await settlesAt(page, () => param(page, "g0.end_input"), "2025-12-24 06:00:00");
   await page.goBack();
-  await settlesAt(page, () => end.inputValue(), "2026-01-08T11:30");
+  await settlesAt(page, () => end.inputValue(), "2026-01-05T11:30");
 });
 
 // While it is typed, the last day passes through January, which the server refuses.

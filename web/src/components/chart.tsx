@@ -124,7 +124,7 @@ function Plot(props: ChartProps) {
       />
       {cursor && props.times[cursor.index] && (
         <Tooltip x={cursor.x} y={cursor.y}>
-          <b>{(props.days ? formatDate : formatInstant)(props.times[cursor.index])}</b>
+          <b>{describeTime(props, cursor.index)}</b>
           {nearest(lines, cursor.index, cursor.value, props.kind).map((line) => (
             <div class="row">
               <Swatch color={line.color!} />
@@ -211,6 +211,12 @@ const tickFormats = {
 };
 
 const formatInstant = (time: number) => `${formatDate(time)}, ${tickFormats.second(time)} ${zoneName(time)}`;
+
+function describeTime({ times, days }: ChartProps, i: number) {
+  if (days) return formatDate(times[i]);
+  const isUnfinishedStep = times[i - 1] < clock() && clock() < times[i]; // See withLastStep.
+  return isUnfinishedStep ? `Since ${formatInstant(times[i - 1])}` : formatInstant(times[i]);
+}
 
 function timeTick(time: number, spacing: number) {
   if (spacing >= 28 * DAY) return tickFormats.month(time);

@@ -1,5 +1,5 @@
 import { useLayoutEffect, useRef, useState } from "preact/hooks";
-import { navigate } from "../lib/url";
+import { amend, navigate } from "../lib/url";
 import { Notice } from "./layout";
 
 interface Props {
@@ -33,7 +33,10 @@ export function DateField({ label, value, type, onChange }: Props) {
 
   const report = () => {
     const wasTyping = isTyping();
-    if (ref.current!.validity.valid) onChange(ref.current!.value);
+    const change = () => ref.current!.validity.valid && onChange(ref.current!.value);
+    const hasOwnEntry = wasTyping && typing.current!.from !== location.href; // Back undoes all keys at once.
+    if (hasOwnEntry) amend(change);
+    else change();
     if (wasTyping) typing.current!.to = location.href;
   };
   const finish = () => {

@@ -13,18 +13,21 @@ const distances: Record<string, number | undefined> = {
   End: Infinity,
 };
 
+/** How many pixels each key moves it down. Of too many lines, the tooltip has those that are nearest to the cursor. */
+const descents: Record<string, number | undefined> = { ArrowUp: -4, ArrowDown: 4 };
+
 export const hideCursor = (plot?: uPlot) => plot?.setCursor({ left: -1, top: -1 });
 
 /** Moves the cursor among the times at which some line has a value. A hidden one appears at the last of them. */
 export function moveCursor(plot: uPlot, lines: { values: Value[] }[], event: KeyboardEvent) {
   if (event.key === "Escape") hideCursor(plot);
-  const distance = distances[event.key];
-  if (!distance || event.altKey) return;
+  const [distance = 0, descent = 0] = [distances[event.key], descents[event.key]];
+  if ((!distance && !descent) || event.altKey) return;
   event.preventDefault();
   const [times] = plot.data;
   const stops = [...times.keys()].filter((i) => lines.some(({ values }) => values[i] != null));
   const current = stops.indexOf(plot.cursor.idx ?? -1);
   const next = clamp((current < 0 ? stops.length : current) + distance, 0, stops.length - 1);
-  // Of too many lines, the tooltip has those nearest to the cursor, which at the top are the highest.
-  plot.setCursor({ left: plot.valToPos(times[stops[next]], "x"), top: 0 });
+  const top = clamp((plot.cursor.top ?? 0) + descent, 0, plot.over.clientHeight);
+  plot.setCursor({ left: plot.valToPos(times[stops[next]], "x"), top });
 }

@@ -170,7 +170,9 @@ export function ReportControls({ report, only }: { report?: Report; only?: "rang
   ];
   const setRange = (range: string) => {
     const start = (report?.start ?? new Date((clock() - 30 * DAY) * 1000).toISOString()).slice(0, 10);
-    setParams(range === "custom" ? { range: "", start, end: "" } : { range, start: "", end: "" });
+    const isOver = report && parseTime(report.end) < clock() - DAY;
+    const end = isOver ? addDays(lastDayBefore(report.end), 1) : "";
+    setParams(range === "custom" ? { range: "", start, end } : { range, start: "", end: "" });
   };
   const range = (
     <>
@@ -524,10 +526,11 @@ function PagedTable({ id, report, period, department, columns, search, empty }: 
   const offset = param(`offset.${id}`);
   const isAsked = Boolean(sort || offset || search || department);
   const page = useReport({ ...period, department, table: id, ...order, offset, search, limit: PAGE_SIZE }, isAsked);
-  const load = { ...page, data: (isAsked && page.data) || report, outdated: isAsked && page.loading };
+  const data = department ? page.data : (isAsked && page.data) || report;
+  const load = { ...page, data, outdated: Boolean(data) && isAsked && page.loading };
   const onChange = (key: string, descend: boolean) =>
     setOrder(id, columns.find((c) => c.sortKey === key)!.title, descend);
-  const { rows, totalRows } = tableOf(load.data, id);
+  const { rows = [], totalRows = 0 } = data ? tableOf(data, id) : {};
   return (
     <Loaded load={load} what="the rows">
       {() => (

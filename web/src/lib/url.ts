@@ -51,6 +51,18 @@ export const currentSubject = () =>
 const currentDocument = () =>
   [currentSubject(), ...["tab", "page", "cluster", "rack", "team", "department"].map((name) => param(name))].join("\n");
 
+let isAmending = false;
+
+/** Runs a function whose changes of the URL replace the current entry of the history. */
+export function amend(change: () => void) {
+  isAmending = true;
+  try {
+    change();
+  } finally {
+    isAmending = false;
+  }
+}
+
 /** Follows a link. Another document starts at its top. */
 export function navigate(url: string) {
   const previous = currentDocument();
@@ -63,7 +75,7 @@ export function navigate(url: string) {
 export function setParams(params: Params, mode: "pushState" | "replaceState" = "pushState") {
   const url = location.pathname + search({ ...Object.fromEntries(new URLSearchParams(location.search)), ...params });
   const isUnchanged = url === location.pathname + location.search;
-  if (isUnchanged || mode === "replaceState") history.replaceState(history.state, "", url);
+  if (isUnchanged || isAmending || mode === "replaceState") history.replaceState(history.state, "", url);
   else pushEntry(url);
   notify();
 }
