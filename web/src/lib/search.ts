@@ -19,10 +19,19 @@ export const partIn = (label: string, word: string) =>
 
 export type Texts = (string | Labels | undefined)[];
 
-/** Reports whether each word is in one of some texts or labels. */
-export function hasWords(words: string[], texts: Texts) {
-  const labels = texts.flatMap((text) => Object.entries(typeof text === "string" ? { text } : (text ?? {})));
-  const has = (word: string, label: string, value: unknown) =>
-    typeof value === "string" && (value === wholeNumber(word) || value.toLowerCase().includes(partIn(label, word)));
-  return words.every((word) => labels.some(([label, value]) => has(word, label, value)));
+/** Reports whether a word is in a text, or in one of some labels. It runs for each GPU, so it allocates little. */
+function hasWord(word: string, text: Texts[number]) {
+  const labels = typeof text === "string" ? { text } : text;
+  const number = wholeNumber(word);
+  const namesLabel = word.includes("=");
+  for (const label in labels) {
+    const value: unknown = labels[label];
+    if (typeof value !== "string") continue;
+    if (value === number || value.toLowerCase().includes(namesLabel ? partIn(label, word) : word)) return true;
+  }
+  return false;
 }
+
+/** Reports whether each word is in one of some texts or labels. */
+export const hasWords = (words: string[], texts: Texts) =>
+  words.every((word) => texts.some((text) => hasWord(word, text)));
