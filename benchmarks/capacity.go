@@ -61,7 +61,7 @@ func (c *capacityCommand) Run(ctx context.Context, targets []*target, stdout io.
 		for i, req := range requests {
 			for k, t := range targets {
 				cost := &costs[i*len(targets)+k]
-				if err := c.measure(ctx, t, req, cost); err != nil {
+				if err := c.measure(ctx, t, req, cost, "--capacity.price=2"); err != nil {
 					return fmt.Errorf("%s, %s: %w", t.name, req.Name, err)
 				}
 				if round == rounds {
@@ -120,6 +120,7 @@ func (c *capacityCommand) requests() []request {
 		req := report(name, "sort", order)
 		req.path = runsPath
 		req.params.Del("limit")
+		req.params.Del("price") // A trial price would add a note, which checkRuns takes for a fault.
 		return req
 	}
 	if c.JobsRounds > 0 {
