@@ -571,7 +571,14 @@ uiTest("a failure's command is safe to paste", { path: "suspects?tenant=hostile"
 });
 
 uiTest("a team sees only its own part of a failure", { path: workload("broken"), token: "research" }, async (page) => {
-  await link(page.getByRole("group", { name: "Interruptions" }), "Failure 1").click();
+  const failure = link(page.getByRole("group", { name: "Interruptions" }), "Failure 1");
+  // The run gets its failure a minute or two after the fleet has started, and the page refreshes only once a minute.
+  await eventually(async () => {
+    await page.reload();
+    await settled(page);
+    assert.ok(await failure.isVisible());
+  });
+  await failure.click();
   await shows(card(page, "Jobs"), "broken");
   await shows(tile(page, "Cost"), /^[1-9]/);
   assert.doesNotMatch(await page.locator("main").innerText(), /xid|varve gpu verdict/i);
