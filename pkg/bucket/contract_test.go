@@ -241,6 +241,56 @@ func TestLargeS3ObjectIsCreatedConditionally(t *testing.T) {
 	s.requireContent(t, "first")
 }
 
+func TestRepeatedCompletionOfS3Upload(t *testing.T) {
+	content := bytes.Repeat([]byte("x"), 17<<20)
+	file := filepath.Join(t.TempDir(), "file")
+	require.NoError(t, os.WriteFile(file, content, 0o666))
+	rival := append(bytes.Clone(content[1:]), 'y')
+	for _, c := range []struct {
+		name      string
+		previous  []byte
+		isAborted bool // Otherwise, the first completion takes effect.
+	}{
+		{name: "completed"},
+		{name: "completed over another object", previous: rival},
+		{name: "aborted", isAborted: true},
+		{name: "aborted beside an object of the same size", previous: rival, isAborted: true},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			s := newFaultyServer(t, s3Settings, "")
+			store := s.store
+			var isArmed atomic.Bool
+			s.store = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				isCompletion := r.Method == http.MethodPost && r.URL.Query().Has("uploadId")
+				if !isCompletion || !isArmed.Swap(false) {
+					store.ServeHTTP(w, r)
+					return
+				}
+				if c.isAborted {
+					r = httptest.NewRequest(http.MethodDelete, r.URL.String(), nil)
+				}
+				store.ServeHTTP(httptest.NewRecorder(), r)
+				w.WriteHeader(http.StatusInternalServerError)
+			})
+			if c.previous != nil {
+				require.NoError(t, bucket.WriteObject(t.Context(), s, "object", c.previous))
+			}
+
+			isArmed.Store(true)
+			err := bucket.UploadFile(t.Context(), s, file, "object")
+			require.False(t, isArmed.Load(), "the upload must have had parts")
+			if c.isAborted {
+				require.ErrorContains(t, err, "upload s3 object")
+				return
+			}
+			require.NoError(t, err)
+			stored, err := bucket.ReadObject(t.Context(), s, "object", 20<<20)
+			require.NoError(t, err)
+			require.True(t, bytes.Equal(content, stored))
+		})
+	}
+}
+
 // A reload of the key and a backup each open a second bucket.
 func TestS3BucketsKeepTheirOwnMetadata(t *testing.T) {
 	const settings = ", put_user_metadata: {X-Amz-Storage-Class: STANDARD_IA, team: a}"
