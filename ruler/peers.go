@@ -8,8 +8,6 @@ import (
 
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/proto/clusterpb"
-	"github.com/varvedb/varve/ruler/alertmanager"
-	"github.com/varvedb/varve/ruler/gpumodel"
 	"github.com/varvedb/varve/ruler/live"
 )
 
@@ -31,28 +29,12 @@ func (r *Ruler) Status(tenant string) *clusterpb.RuleStatesResponse {
 
 func statusFromProto(response *clusterpb.RuleStatesResponse) TenantStatus {
 	s := TenantStatus{Groups: convertAll(response.Groups, groupFromProto), Alertmanagers: response.Alertmanagers}
-	kinds := response.WarningKinds
-	if len(kinds) != len(response.Warnings) {
-		kinds = convertAll(response.Warnings, kindFromOldPeer)
-	}
+	kinds := make([]clusterpb.WarningKind, len(response.Warnings)) // A peer's lists may differ in length.
+	copy(kinds, response.WarningKinds)
 	for i, text := range response.Warnings {
 		s.warn(kinds[i], text)
 	}
 	return s
-}
-
-// kindFromOldPeer decodes the kind of a warning from a ruler of the release e6a2877d, which sends only the text. Such
-// a member recognizes the warnings of this one in the same way, so these constants must not change.
-func kindFromOldPeer(text string) clusterpb.WarningKind {
-	switch {
-	case text == alertmanager.NoAlertmanager || text == alertmanager.NoDelivery:
-		return clusterpb.WarningKind_UNHEARD
-	case strings.HasPrefix(text, notLoadedPrefix):
-		return clusterpb.WarningKind_NOT_LOADED
-	case strings.Contains(text, gpumodel.ErrIncomplete.Error()):
-		return clusterpb.WarningKind_INCOMPLETE_MODEL
-	}
-	return clusterpb.WarningKind_OTHER
 }
 
 func groupToProto(g *live.Status) *clusterpb.RuleGroup {

@@ -40,15 +40,16 @@ func TestWarningsKeepTheirRemediesAcrossProcesses(t *testing.T) {
 	})
 }
 
-func TestOnlyWarningsWithoutKindsAreRecognizedByTheirText(t *testing.T) {
+func TestRemedyOfAPeersWarningFollowsItsKind(t *testing.T) {
 	const text = "not loaded: f.yml: bad indentation"
 	for _, c := range []struct {
 		name  string
 		kinds []clusterpb.WarningKind
 		fix   string
 	}{
-		{name: "released peer", fix: "Correct the file"},
-		{name: "current peer", kinds: []clusterpb.WarningKind{clusterpb.WarningKind_OTHER}, fix: "check that the rulers run"},
+		{name: "no kind", fix: "check that the rulers run"},
+		{name: "not loaded", kinds: []clusterpb.WarningKind{clusterpb.WarningKind_NOT_LOADED}, fix: "Correct the file"},
+		{name: "other", kinds: []clusterpb.WarningKind{clusterpb.WarningKind_OTHER}, fix: "check that the rulers run"},
 	} {
 		rulertest.SimulateCase(t, c.name, func(t *testing.T, w *rulertest.World) {
 			w.Also(func(_ *ruler.Config, o *ruler.Options) {

@@ -43,7 +43,7 @@ func (s TenantStatus) AlertingRules() (alerting []*live.RuleStatus) {
 func (r *Ruler) localStatus(tenant string) (s TenantStatus) {
 	definitions, errs := r.definitionsOf(tenant)
 	for _, err := range errs {
-		s.warn(clusterpb.WarningKind_NOT_LOADED, notLoadedPrefix+err.Error())
+		s.warn(clusterpb.WarningKind_NOT_LOADED, "not loaded: "+err.Error())
 	}
 	s.Alertmanagers = r.Alertmanager.URLs()
 	for _, d := range definitions {
@@ -148,8 +148,6 @@ type warning struct {
 	kind clusterpb.WarningKind
 	text string
 }
-
-const notLoadedPrefix = "not loaded: "
 
 func (s *TenantStatus) warn(kind clusterpb.WarningKind, text string) {
 	s.warnings = append(s.warnings, warning{kind: kind, text: text})

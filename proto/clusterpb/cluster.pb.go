@@ -419,7 +419,7 @@ type RuleStatesResponse struct {
 	Groups        []*RuleGroup           `protobuf:"bytes,1,rep,name=groups,proto3" json:"groups,omitempty"`
 	Warnings      []string               `protobuf:"bytes,3,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	Alertmanagers []string               `protobuf:"bytes,4,rep,name=alertmanagers,proto3" json:"alertmanagers,omitempty"`                                                             // URLs.
-	WarningKinds  []WarningKind          `protobuf:"varint,5,rep,packed,name=warning_kinds,json=warningKinds,proto3,enum=varve.cluster.v1.WarningKind" json:"warning_kinds,omitempty"` // One for each warning. A member of the release e6a2877d sends none.
+	WarningKinds  []WarningKind          `protobuf:"varint,5,rep,packed,name=warning_kinds,json=warningKinds,proto3,enum=varve.cluster.v1.WarningKind" json:"warning_kinds,omitempty"` // One for each warning.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1103,7 +1103,7 @@ type RejectedSamples struct {
 	Samples       int64                  `protobuf:"varint,2,opt,name=samples,proto3" json:"samples,omitempty"`
 	Example       string                 `protobuf:"bytes,3,opt,name=example,proto3" json:"example,omitempty"` // The latest error message, if any.
 	LastRejected  int64                  `protobuf:"varint,4,opt,name=last_rejected,json=lastRejected,proto3" json:"last_rejected,omitempty"`
-	Requests      int64                  `protobuf:"varint,5,opt,name=requests,proto3" json:"requests,omitempty"` // Those that failed as a whole. An older distributor does not count them.
+	Requests      int64                  `protobuf:"varint,5,opt,name=requests,proto3" json:"requests,omitempty"` // Those that failed as a whole.
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
