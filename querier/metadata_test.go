@@ -289,7 +289,7 @@ func TestCardinalityMatchesPlainScan(t *testing.T) {
 	for _, n := range []int{1, 3, 12} {
 		t.Run(fmt.Sprint(n, " ingesters"), func(t *testing.T) {
 			s, _ := newServerWithIngesters(t, n, all...)
-			for _, restriction := range []string{"", `{gpu!="1"}`} {
+			for _, restriction := range []string{"", `{gpu=~"0|[2-7]"}`} {
 				want := plainScan(t, all, restriction, 0, base)
 				require.Empty(t, s.view(restriction, testTenant).requireCardinality(want))
 			}

@@ -7,9 +7,11 @@ import (
 	"testing"
 	"time"
 
+	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/querier/internal/queriertest"
 )
 
@@ -28,14 +30,17 @@ func TestOracleVectors(t *testing.T) {
 	today.requireCopiesRead(5 * minute)
 
 	// A restricted credential gets the results that it would if only its series existed.
+	restriction := []*labels.Matcher{
+		labels.MustNewMatcher(labels.MatchRegexp, "__name__", "[ac-rt-z].*"), // Neither b nor shift.
+		labels.MustNewMatcher(labels.MatchRegexp, "gpu", "0|2"),
+	}
 	permitted := slices.DeleteFunc(slices.Concat(data, canonical), func(s oracleSeries) bool {
-		name := s.labels.Get("__name__")
-		return name == "b" || name == "shift" || s.labels.Get("gpu") == "1"
+		return !labels.Selector(restriction).Matches(s.labels)
 	})
 	m.oracle = newVectorOracle(t, permitted)
 	queriers := m.layouts[0].queriers
 	for mode, s := range queriers {
-		queriers[mode] = s.view(`{__name__!~"b|shift",gpu!="1"}`, testTenant)
+		queriers[mode] = s.view(block.Selector(restriction).String(), testTenant)
 	}
 	m.checkVectors(rng, size(150, 2000))
 }

@@ -57,6 +57,9 @@ func PieceContext(ctx context.Context, p *split.Piece) (context.Context, error) 
 		if err := matchers.UnmarshalText([]byte(text)); err != nil {
 			return nil, err
 		}
+		if err := tenant.CheckMatchers(matchers); err != nil {
+			return nil, err
+		}
 		ctx = tenant.Restrict(ctx, matchers)
 	}
 	opts := RequestOptions{NoDedup: p.GetNoDedup(), NoAliases: p.GetNoAliases(), PartialResponse: p.GetPartialResponse()}

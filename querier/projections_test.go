@@ -165,7 +165,7 @@ func TestProjectionsOfRestrictedCredential(t *testing.T) {
 	require.JSONEq(t, want, restricted.panel("/api/v1/query_range", "sum by (team) (x)").Body)
 	require.Equal(t, before+1, scanCount(t, s.Registry, "projection"))
 
-	for _, restriction := range []string{`{__name__="y"}`, `{__name__!="x",team="1"}`} {
+	for _, restriction := range []string{`{__name__="y"}`, `{__name__=~"y|z",team="1"}`} {
 		for _, query := range []string{`sum(x)`, `sum(x{team="1"})`} {
 			require.Contains(t, s.view(restriction, testTenant).panel("/api/v1/query_range", query).Body, `"result":[]`)
 		}
@@ -173,8 +173,8 @@ func TestProjectionsOfRestrictedCredential(t *testing.T) {
 	require.Equal(t, before+1, scanCount(t, s.Registry, "projection"), "statistics would tell which label values x has")
 
 	// Any label but team hides the sums of teams, by another matcher, which must not rule out projections either.
-	byNamespace := s.view(`{team="1",namespace!="n"}`, testTenant)
-	require.JSONEq(t, want, byNamespace.panel("/api/v1/query_range", "sum by (team) (x)").Body)
+	byNode := s.view(`{team="1",node=~"n.+"}`, testTenant)
+	require.JSONEq(t, want, byNode.panel("/api/v1/query_range", "sum by (team) (x)").Body)
 	require.Equal(t, before+2, scanCount(t, s.Registry, "projection"))
 
 	// The plan must not tell whether a metric exists for others.

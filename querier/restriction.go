@@ -26,8 +26,7 @@ func restrict(ctx context.Context, selectors [][]*labels.Matcher) (narrowed [][]
 	if !r.Applies() {
 		return selectors
 	}
-	// The restriction covers both names of a renamed label, even if the request disables aliases, because a series could
-	// otherwise evade a negative matcher.
+	// The restriction covers both names of a renamed label, even if the request disables aliases.
 	for _, permitted := range alias.Selectors(r.Permitted()) {
 		for _, matchers := range selectors {
 			narrowed = append(narrowed, slices.Concat(matchers, permitted))

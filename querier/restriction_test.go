@@ -20,7 +20,9 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/catalog/catalogtest"
+	"github.com/varvedb/varve/querier"
 	"github.com/varvedb/varve/querier/internal/queriertest"
+	"github.com/varvedb/varve/querier/split"
 )
 
 // A restriction is a selector that limits what a credential may read. A restricted client (see view) must get the same
@@ -29,6 +31,11 @@ func TestRestrictionMatchesReference(t *testing.T) {
 	t.Parallel()
 	rng := rand.New(rand.NewPCG(testSeed(t), 2))
 	data := viewData(rng)
+	for i, s := range data { // Each GPU gets a host, so that a credential for some hosts sees most metrics.
+		if gpu := s.labels.Get("gpu"); gpu != "" {
+			data[i].labels = labels.NewBuilder(s.labels).Set("Hostname", "n"+gpu).Labels()
+		}
+	}
 	// In stored[0], all samples are in the head. In stored[2], the complete days are compacted.
 	stored := newLayouts(t, map[string][]oracleSeries{testTenant: data}, true)
 	for i, c := range []struct {
@@ -36,10 +43,10 @@ func TestRestrictionMatchesReference(t *testing.T) {
 		permits  func(labels.Labels) bool
 	}{
 		{`{cluster="a"}`, func(ls labels.Labels) bool { return ls.Get("cluster") == "a" }},
-		{`{Hostname!~"n1|n2",__name__!="power_watts",gpu!="2"}`, func(ls labels.Labels) bool {
+		{`{Hostname=~"n0|n1|n3",__name__=~"[^p].*"}`, func(ls labels.Labels) bool {
 			// The two labels are aliases; see alias.RenamedLabels.
 			host := cmp.Or(ls.Get("Hostname"), ls.Get("hostname"))
-			return host != "n1" && host != "n2" && ls.Get("__name__") != "power_watts" && ls.Get("gpu") != "2"
+			return host != "" && host != "n2" && !strings.HasPrefix(ls.Get("__name__"), "p")
 		}},
 	} {
 		if testing.Short() && i == 0 {
@@ -57,7 +64,7 @@ func TestRestrictionMatchesReference(t *testing.T) {
 	require.Positive(t, splitMember{server: stored[2].queriers["split"]}.pieces("remote"))
 }
 
-// The sums of teams and departments lack most labels, so many matchers would select them by accident.
+// The department of a sum need not be that of its parts, so a matcher on it must not select the sum.
 func TestRestrictionHidesSumsOfOtherTeams(t *testing.T) {
 	t.Parallel()
 	b := &oracleBuilder{rng: rand.New(rand.NewPCG(testSeed(t), 3))}
@@ -83,25 +90,16 @@ func TestRestrictionHidesSumsOfOtherTeams(t *testing.T) {
 	query := oracleQuery{`count by (id) (last_over_time({id!=""}[1h]))`, midnight, oracleEnd, time.Hour}
 
 	for selector, want := range map[string]string{
-		`{team="a"}`:                        "a alertA gpu",
-		`{team!="a"}`:                       "b",
-		`{team=~"a|"}`:                      "a alertA gpu",
-		`{team=""}`:                         "",
-		`{team=~".*"}`:                      "a alertA b gpu",
-		`{namespace="n"}`:                   "gpu",
-		`{namespace!="secret"}`:             "gpu",
-		`{namespace=~"n|"}`:                 "gpu",
-		`{team="a",cluster!~"x.+"}`:         "gpu",
-		`{team="a",cluster=""}`:             "",
-		`{department="d"}`:                  "",
-		`{department!="secret"}`:            "gpu",
-		`{cost_center=~"1|"}`:               "gpu",
-		`{__name__=~"varve:.*"}`:            "a b",
-		`{__name__="ALERTS"}`:               "alertA",
-		`{team="a",__name__!="ALERTS"}`:     "a gpu",
-		`{varve_sum_of="department"}`:       "",
-		`{varve_sum_of!=""}`:                "a alertA b",
-		`{varve_sum_of=~"team|",user!="x"}`: "gpu",
+		`{team="a"}`:                  "a alertA gpu",
+		`{team=~".+"}`:                "a alertA b gpu",
+		`{namespace="n"}`:             "gpu",
+		`{team="a",cluster=~".+"}`:    "gpu",
+		`{department="d"}`:            "",
+		`{cost_center="1"}`:           "",
+		`{__name__=~"varve:.*"}`:      "a b",
+		`{__name__="ALERTS"}`:         "alertA",
+		`{varve_sum_of="department"}`: "",
+		`{varve_sum_of=~".+"}`:        "a alertA b",
 	} {
 		t.Run(selector, func(t *testing.T) {
 			for _, layout := range stored[:3] { // The last layout has only aggregates.
@@ -120,6 +118,11 @@ func TestRestrictionHidesSumsOfOtherTeams(t *testing.T) {
 		})
 	}
 	require.Positive(t, splitMember{server: stored[2].queriers["split"]}.pieces("remote"))
+}
+
+func TestPieceWithExclusionIsRefused(t *testing.T) {
+	_, err := querier.PieceContext(t.Context(), &split.Piece{Tenant: testTenant, Restriction: `{team!="a"}`})
+	require.ErrorContains(t, err, "list the values that the credential may see")
 }
 
 // cardinality returns the statistics of the head that depend only on its series.
@@ -211,10 +214,10 @@ func TestRestrictedActiveQueries(t *testing.T) {
 	require.Equal(t, []string{"both"}, listed(s.view("", testTenant, "other")))
 }
 
-// Deduplicated blocks mix the samples of all replicas, so they must not pass a matcher that excludes one.
+// Deduplicated blocks mix the samples of all replicas, so they cannot answer a credential that names one.
 func TestRestrictionOnReplicaLabel(t *testing.T) {
 	s := newTeamsServer(t)
-	client := s.view(`{prometheus_replica!~"0|1"}`, testTenant)
+	client := s.view(`{prometheus_replica="2"}`, testTenant)
 	require.Empty(t, client.Vector(`x{team="a"}`, midnight+day+2*hour))
 	require.Empty(t, client.Vector(`x{team="a"}`, midnight+hour))
 	// So far, the block with both replicas has answered. With only the deduplicated one left, requests must fail.

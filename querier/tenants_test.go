@@ -35,7 +35,7 @@ func TestSeveralTenantsMatchReference(t *testing.T) {
 			return oracleSeries{b.Labels(), s.samples}
 		}
 		byTenant[name] = append(byTenant[name], with(stored))
-		if exposed != nil && s.labels.Get("gpu") != "2" {
+		if exposed != nil && s.labels.Get("cluster") == "a" {
 			merged = append(merged, with(exposed))
 		}
 	}
@@ -61,7 +61,7 @@ func TestSeveralTenantsMatchReference(t *testing.T) {
 		`label_replace(util, "__tenant_id__", "", "", "")`, `count(util{__tenant_id__="b"} anchored)`,
 		`util and on (__tenant_id__) only_n0`)
 	// The requests name the tenant "empty", which has no data, but not "unnamed", whose series must stay invisible.
-	view := func(s *server) *server { return s.view(`{gpu!="2"}`, "a", "b", "empty") }
+	view := func(s *server) *server { return s.view(`{cluster="a"}`, "a", "b", "empty") }
 	reference := newLayouts(t, map[string][]oracleSeries{testTenant: merged}, false)
 	requireSameView(t, reference, newLayouts(t, byTenant, true), view, queries,
 		`{__tenant_id__="b"}`, `util{__tenant_id__!="b"}`, `{original___tenant_id__="a"}`, `{__tenant_id__="unnamed"}`)

@@ -28,7 +28,7 @@ func startWithTokens(t *testing.T, args ...string) *server {
 	for name, permissions := range map[string]string{
 		"user":  "scopes: [read, write, rules]",
 		"admin": "scopes: [read, write, rules, admin]",
-		"team":  `scopes: [read], matchers: '{namespace=~"own|"}'`,
+		"team":  `scopes: [read], matchers: '{namespace="own"}'`,
 	} {
 		credentials += fmt.Sprintf("- {name: %s, tenants: [anonymous], %s, token_sha256: %x}\n",
 			name, permissions, sha256.Sum256([]byte(name)))

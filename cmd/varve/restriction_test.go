@@ -15,6 +15,31 @@ import (
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
+// A token that excludes series is refused and reported, but stops neither the server nor its own replacement.
+func TestTokenWithExclusion(t *testing.T) {
+	t.Parallel()
+	file := writeConfig(t, fmt.Sprintf(
+		`- {name: old, tenants: [a], scopes: [read], matchers: '{namespace!="secret"}', token_sha256: %x}`,
+		sha256.Sum256([]byte("old"))))
+	_, err := execute(t, "config", "check", "--auth.credentials-file="+file)
+	require.ErrorContains(t, err, `line 1: credential "old": matchers: namespace!="secret"`)
+
+	s, _ := startServer(t, "--storage.path="+t.TempDir(), "--auth.credentials-file="+file)
+	s.waitReady(t, 200, "ready")
+	token, err := execute(t, "token", "create", "--file="+file, "--name=new", "--tenant=a", "--scope=read",
+		`--matchers={namespace=~"a|b"}`)
+	require.NoError(t, err)
+	require.NoError(t, s.reloader.Reload(true))
+
+	for _, path := range []string{"/api/v1/query?query=up", "/api/v1/capacity", "/api/v1/status/session"} {
+		status, body := s.send(t, "GET", path, bearer("old")...)
+		require.Equal(t, http.StatusForbidden, status, path)
+		require.Contains(t, body, `as in namespace=~\"a|b\"`, path)
+		status, body = s.send(t, "GET", path, bearer(strings.TrimSpace(token))...)
+		require.Equal(t, http.StatusOK, status, body)
+	}
+}
+
 // A token's matchers and tenants reach the real ingester through every endpoint that returns series.
 func TestRestrictedToken(t *testing.T) {
 	t.Parallel()

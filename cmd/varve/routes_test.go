@@ -267,10 +267,11 @@ func TestTokenCreate(t *testing.T) {
 	second, err := create("--tenant=a", "--scope=read")
 	require.NoError(t, err)
 	for args, want := range map[string]string{
-		"--scope=root":                  "unknown scope",
-		"--scope=admin --matchers=up":   "only the read scope",
-		"--scope=read --matchers=":      "--matchers is empty",
-		"--scope=read --expires-in=-1h": "negative",
+		"--scope=root":                     "unknown scope",
+		"--scope=admin --matchers=up":      "only the read scope",
+		`--scope=read --matchers={a!="b"}`: `as in a=~"a|b"`,
+		"--scope=read --matchers=":         "--matchers is empty",
+		"--scope=read --expires-in=-1h":    "negative",
 	} {
 		out, err := create(append(strings.Fields(args), "--tenant=a")...)
 		require.ErrorContains(t, err, want)

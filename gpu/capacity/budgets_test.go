@@ -261,20 +261,17 @@ func TestBudgetsOfRestrictedCredentials(t *testing.T) {
 	s := newBudgetQuarter(t, "UTC")
 	const a, b, dormant = "a|42500|56180", "b|960|2112", "dormant|0|0"
 	for selector, want := range map[string][]string{
-		`{team="a"}`:                      {a},
-		`{team!="a"}`:                     {b, dormant},
-		`{team=~".*"}`:                    {b, a, dormant},
-		`{namespace="speech"}`:            {b},
-		`{namespace="train"}`:             nil,
-		`{namespace=~"train|secret"}`:     {a},
-		`{namespace!="secret"}`:           {b},
-		`{team="a", namespace!="secret"}`: nil,
-		`{cluster="east"}`:                {b},
-		`{cluster!="east"}`:               nil,
-		`{user="ann"}`:                    nil,
-		`{user!="ann"}`:                   nil,
-		`{department="research"}`:         nil,
-		`{__name__="up"}`:                 nil,
+		`{team="a"}`:                    {a},
+		`{team=~"b|dormant"}`:           {b, dormant},
+		`{team=~".+"}`:                  {b, a, dormant},
+		`{namespace="speech"}`:          {b},
+		`{namespace="train"}`:           nil,
+		`{namespace=~"train|secret"}`:   {a},
+		`{team="a", namespace="train"}`: nil,
+		`{cluster="east"}`:              {b},
+		`{user="ann"}`:                  nil,
+		`{department="research"}`:       nil,
+		`{__name__="up"}`:               nil,
 	} {
 		s.selector = selector
 		assert.Equal(t, want, s.rows("budgets", "", "team spent projected"), selector)

@@ -338,7 +338,7 @@ func TestRestrictedCredentialLearnsNothingOfOtherTeams(t *testing.T) {
 
 func TestSumsLeaveOutWhatAMatcherHides(t *testing.T) {
 	c := newCompanyWithMove(t)
-	c.restriction = []*labels.Matcher{labels.MustNewMatcher(labels.MatchNotEqual, "user", "bees-user")}
+	c.restriction = []*labels.Matcher{labels.MustNewMatcher(labels.MatchRegexp, "user", "(ants|cats)-user")}
 	check := func(t *testing.T) {
 		require.Equal(t, []string{"products|10", "research|6", "|2"}, c.rows(ofMarch+"departments", "department cost"))
 		for _, params := range []string{"range=2026-03", ofMarch + "focus"} {

@@ -180,7 +180,6 @@ func TestHiddenFiguresAreAbsent(t *testing.T) {
 		{"namespace", `{namespace="lab"}`, "", ownerless, "failures"},
 		{"user", `{user="ann"}`, "", ownerless, "failures"},
 		{"chosen team", "", "team=bio", ownerless, "failures"},
-		{"team and what has no owner", `{team=~"bio|"}`, "", "20 | 3 | 20 | 0.50 | 3 | 3 | 20 | 1", "failures"},
 		{"cluster", `{cluster="east"}`, "", "20 | 3 | 20 | 0.50 | 3 | 3 | 20 | 1", "failures"},
 		{"node", `{node="n1"}`, "", "20 | 3 | 20 | - | 3 | 3 | 20 | 1", "failures"},
 		{"metrics", `{__name__=~".+_seconds"}`, "", "20 | 3 | 20 | 0.50 | - | - | 20 | 1", "failures"},

@@ -44,8 +44,7 @@ func (r *Request) hiddenFigures(restriction tenant.Restriction) (ids []string) {
 			if m.Name == model.MetricNameLabel {
 				return !m.Matches(r.Metric(o.metric))
 			}
-			mayHaveLabel := hasOwner || slices.Contains(strings.Fields(o.labels), m.Name)
-			return !mayHaveLabel && !m.Matches("")
+			return !hasOwner && !slices.Contains(strings.Fields(o.labels), m.Name)
 		}
 		isForbidden := slices.ContainsFunc(restriction.Matchers, rulesOut) || len(r.UncheckedLabels(o.metric)) > 0
 		if (r.Team != "" && !hasOwner) || isForbidden {

@@ -56,25 +56,23 @@ func TestReportIsIndependentOfWhatMatchersExclude(t *testing.T) {
 	require.Len(t, fetchData[Report](t, faulty, "/?"+onMonday).records("failures"), 1)
 
 	for _, c := range []struct {
-		label, secret, open string
-		busy, utilization   string
+		label, open       string
+		busy, utilization string
 	}{
-		{"node", "secret", "open", "3", "-"},
-		{"rack", "secret", "open", "3", "-"},
-		{"uuid", "secret", "open", "3", "-"},
-		{"gpu", "1", "0", "3", "-"},
-		{"model", "secret", "open", "3", "0.20"},
-		{"pod", "secret", "open", "-", "-"},
-		{"team", "secret", "open", "3", "0.20"},
-		{"namespace", "secret", "open", "3", "0.20"},
-		{"workload", "secret", "open", "3", "0.20"},
-		{"user", "secret", "open", "3", "0.20"},
+		{"node", "open", "3", "-"},
+		{"rack", "open", "3", "-"},
+		{"uuid", "open", "3", "-"},
+		{"gpu", "0", "3", "-"},
+		{"model", "open", "3", "0.20"},
+		{"pod", "open", "-", "-"},
+		{"team", "open", "3", "0.20"},
+		{"namespace", "open", "3", "0.20"},
+		{"workload", "open", "3", "0.20"},
+		{"user", "open", "3", "0.20"},
 	} {
 		for _, m := range []*labels.Matcher{
 			labels.MustNewMatcher(labels.MatchEqual, c.label, c.open),
-			labels.MustNewMatcher(labels.MatchNotEqual, c.label, c.secret),
-			labels.MustNewMatcher(labels.MatchNotRegexp, c.label, c.secret+".*"),
-			labels.MustNewMatcher(labels.MatchRegexp, c.label, c.open+"|"),
+			labels.MustNewMatcher(labels.MatchRegexp, c.label, c.open+"|other"),
 		} {
 			t.Run(m.String(), func(t *testing.T) {
 				assert.Equal(t, answers(t, busy, m), answers(t, idle, m))
@@ -98,7 +96,7 @@ func TestReportSaysWhatMatchersHide(t *testing.T) {
 	t.Parallel()
 	h := newFleetWithSecret(t, 50, true)
 	t.Run("runs need no backfill", func(t *testing.T) {
-		m := labels.MustNewMatcher(labels.MatchNotEqual, "node", "secret")
+		m := labels.MustNewMatcher(labels.MatchEqual, "node", "open")
 		page := fetchData[runs.Page](t, h, runsOnMonday, m)
 		require.Empty(t, page.Runs)
 		for _, notes := range [][]string{page.Notes, fetchData[Report](t, h, "/?"+onMonday, m).Notes} {
@@ -107,12 +105,12 @@ func TestReportSaysWhatMatchersHide(t *testing.T) {
 			require.NotContains(t, text, "backfill")
 		}
 	})
-	t.Run("the ledger is not empty, and a failure is not free", func(t *testing.T) {
-		report := fetchData[Report](t, h, "/?"+onMonday, labels.MustNewMatcher(labels.MatchNotEqual, "pod", "other"))
+	t.Run("the ledger is not empty", func(t *testing.T) {
+		report := fetchData[Report](t, h, "/?"+onMonday, labels.MustNewMatcher(labels.MatchRegexp, "pod", "open|secret"))
 		text := strings.Join(report.Notes, " ")
 		require.Contains(t, text, "GPU-hours and costs are hidden, because this credential has a matcher on pod")
 		require.NotContains(t, text, "no entries")
-		require.Equal(t, []string{"- | -"}, report.lines("failures", "lost missing"))
+		require.Empty(t, report.records("failures"))
 		require.Empty(t, report.Findings)
 	})
 }

@@ -93,7 +93,6 @@ func TestQuotas(t *testing.T) {
 		{name: "team without use", restriction: `{team="law"}`, want: []string{law}},
 		{name: "namespace with a whole team", restriction: `{namespace="geo"}`, want: []string{geo}},
 		{name: "namespace with part of a team", restriction: `{namespace="lab"}`},
-		{name: "all but a namespace", restriction: `{namespace!="annex"}`, want: []string{geo, art}},
 		{name: "user", restriction: `{user="ann"}`},
 		{name: "cluster", params: "&cluster=east", want: []string{
 			"bio | - | 10 | 10 | - | - | - | - | -", "geo | 6 | 5 | 5 | 0 | 0 | 80 | 0.17 | -", art, law, zoo,

@@ -222,12 +222,12 @@ func TestDaysFollowDaylightSavingTime(t *testing.T) {
 func TestRestrictedCredential(t *testing.T) {
 	s, end := newLedger(t, 35, func(int) float64 { return 50 })
 	s.add(end, 1e9, ledger.RackSeconds) // It includes the time of other teams.
-	ctx := tenant.Restrict(t.Context(), []*labels.Matcher{labels.MustNewMatcher(labels.MatchRegexp, "team", "a|")})
+	ctx := tenant.Restrict(t.Context(), []*labels.Matcher{labels.MustNewMatcher(labels.MatchRegexp, "team", "a|b")})
 	r := httptest.NewRequestWithContext(ctx, http.MethodPost, "/", strings.NewReader("format=text&all=true"))
 	r.Header.Set("Content-Type", "application/x-www-form-urlencoded")
 	w := httptest.NewRecorder()
 	s.handler(Settings{}, end).ServeHTTP(w, r)
-	require.Contains(t, w.Body.String(), `restricted to {team=~"a|"}`)
+	require.Contains(t, w.Body.String(), `restricted to {team=~"a|b"}`)
 	require.NotRegexp(t, "Forecast", w.Body.String())
 }
 

@@ -122,12 +122,7 @@ func (v Verdict) AllParties() []Party {
 // isVisibleTo reports whether a restricted credential stands for one of the verdict's parties.
 func (v Verdict) isVisibleTo(restriction rules.Selector) bool {
 	return slices.ContainsFunc(v.AllParties(), func(p Party) bool {
-		known := map[string]string{"cluster": v.Cluster, "team": p.Team, "namespace": p.Namespace}
-		// A matcher on another label, such as node!="n1", must not pass merely because a party lacks that label.
-		return !slices.ContainsFunc(restriction, func(m *labels.Matcher) bool {
-			value, isKnown := known[m.Name]
-			return !isKnown || !m.Matches(value)
-		})
+		return restriction.Matches(labels.FromStrings("cluster", v.Cluster, "team", p.Team, "namespace", p.Namespace))
 	})
 }
 

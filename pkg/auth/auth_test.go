@@ -215,6 +215,64 @@ func TestExpiredEntries(t *testing.T) {
 	}
 }
 
+// An entry whose matchers exclude is refused however its client authenticates, and no other entry takes its place.
+func TestMatchersMustListWhatIsPermitted(t *testing.T) {
+	issuer := authtest.NewIssuer(t)
+	oidc := fmt.Sprintf("oidc: {issuer: %q, audience: varve, claims: {groups: x}}", issuer.URL)
+	for selector, refused := range map[string]string{
+		`{namespace!="secret"}`:      `namespace!="secret"`,
+		`{Hostname!="n1"}`:           `Hostname!="n1"`,
+		`{team!=""}`:                 `team!=""`,
+		`{node!~"n1|"}`:              `node!~"n1|"`,
+		`{namespace=~"a|"}`:          `namespace=~"a|"`,
+		`{namespace=~"(a)?"}`:        `namespace=~"(a)?"`,
+		`{namespace=""}`:             `namespace=""`,
+		`{team="a", user!="ann"}`:    `user!="ann"`,
+		`up{team="a", rack=~".*"}`:   `rack=~".*"`,
+		`{team="a"}`:                 "",
+		`up{team=~"a|b", gpu=~".+"}`: "",
+	} {
+		t.Run(selector, func(t *testing.T) {
+			fields := fmt.Sprintf("%s, matchers: '%s'", readA, selector)
+			file := entry("token", fields) + entry("other", readA)
+			for _, proof := range []string{"certificate: c", oidc} {
+				file += fmt.Sprintf("- {name: x, %s, %s}\n- {name: wider, %s, %[2]s}\n", fields, proof, readA)
+			}
+			f := newFixture(t, auth.Config{AnonymousScopes: []auth.Scope{auth.Read}}, file)
+			f.policy.Matchers = true
+			request := func() *http.Request { return httptest.NewRequest(http.MethodGet, "/", nil) }
+			withCertificate := request()
+			cert := &x509.Certificate{DNSNames: []string{"c"}, NotAfter: time.Unix(3e9, 0)}
+			withCertificate.TLS = &tls.ConnectionState{VerifiedChains: [][]*x509.Certificate{{cert}}}
+			jwt := "Bearer " + issuer.Sign(claims{"groups": "x"})
+			for proof, w := range map[string]*httptest.ResponseRecorder{
+				"token":       f.serve(request(), "Authorization", "Bearer secret-token"),
+				"password":    f.serve(request(), "Authorization", basic("token:secret-token")),
+				"certificate": f.serve(withCertificate),
+				"JWT":         f.serve(request(), "Authorization", jwt),
+				"cached JWT":  f.serve(request(), "Authorization", jwt),
+			} {
+				if refused == "" {
+					require.Equal(t, http.StatusOK, w.Code, proof)
+					continue
+				}
+				require.Equal(t, http.StatusForbidden, w.Code, proof)
+				require.Contains(t, w.Body.String(), "list the values that the credential may see", proof)
+			}
+			require.Equal(t, "other[a]", f.bearer("secret-other"))
+
+			err := auth.ValidateCredentials([]byte(file))
+			if refused == "" {
+				require.NoError(t, err)
+				return
+			}
+			for _, place := range []string{`1: credential "token"`, `3: credential "x"`, `5: credential "x"`} {
+				require.ErrorContains(t, err, "line "+place+": matchers: "+refused)
+			}
+		})
+	}
+}
+
 type claims = map[string]any
 
 func oidcEntry(name, issuer string) string {

@@ -94,8 +94,11 @@ func (g *grant) orRenewal(next *grant, now time.Time) *grant {
 
 // Validate returns an error for the first invalid field.
 func (c *Credential) Validate() error {
-	_, err := c.grant()
-	return err
+	g, err := c.grant()
+	if err != nil {
+		return err
+	}
+	return tenant.CheckMatchers(g.Matchers)
 }
 
 func (c *Credential) grant() (_ *grant, err error) {
@@ -154,6 +157,8 @@ type credentials struct {
 	oidc         []oidcGrant
 	issuers      map[string]*issuer
 	verified     *lru.Cache[digest, *grant] // The grants of valid JWTs, by their hash. Each has the size 1.
+	// refused names the entries that fail tenant.CheckMatchers. They load, so that they affect only their own clients.
+	refused error
 }
 
 type certificateGrant struct {
@@ -163,12 +168,15 @@ type certificateGrant struct {
 
 // ValidateCredentials checks the content of a credentials file without contacting OIDC issuers.
 func ValidateCredentials(content []byte) error {
-	_, err := parseCredentials(content)
-	return err
+	all, err := parseCredentials(content)
+	if err != nil {
+		return err
+	}
+	return all.refused
 }
 
 // AppendCredential extends a credentials file with a single write, which preserves its comments, owner and mode, and is
-// safe for concurrent use. It leaves the file unchanged if the result would be invalid.
+// safe for concurrent use. It leaves the file unchanged if the result would not load.
 func AppendCredential(path string, c Credential) error {
 	// The file is a top-level YAML list, so appending a list of one element extends it.
 	entry, err := yaml.Marshal([]Credential{c})
@@ -185,7 +193,7 @@ func AppendCredential(path string, c Credential) error {
 	if len(content) > 0 && content[len(content)-1] != '\n' {
 		entry = append([]byte("\n"), entry...)
 	}
-	if err := ValidateCredentials(append(content, entry...)); err != nil {
+	if _, err := parseCredentials(append(content, entry...)); err != nil {
 		return err
 	}
 
@@ -215,8 +223,12 @@ func parseCredentials(content []byte) (*credentials, error) {
 		tokens: map[digest]*grant{}, issuers: map[string]*issuer{}, verified: lru.New[digest, *grant](jwtCacheSize),
 	}
 	for i, c := range entries {
+		place := fmt.Sprintf("line %d: credential %q", file.Root.Content[i].Line, c.Name)
 		if err := all.add(&c); err != nil {
-			return nil, fmt.Errorf("line %d: credential %q: %w", file.Root.Content[i].Line, c.Name, err)
+			return nil, fmt.Errorf("%s: %w", place, err)
+		}
+		if err := c.Validate(); err != nil {
+			all.refused = errors.Join(all.refused, fmt.Errorf("%s: %w", place, err))
 		}
 	}
 	return all, nil

@@ -170,6 +170,9 @@ func (g *Guard) check(policy Policy, r *http.Request) (p *Principal, tenants []s
 	if invariants.Enabled {
 		p.checkScopes()
 	}
+	if err := tenant.CheckMatchers(p.Matchers); err != nil {
+		return p, nil, httpapi.Forbidden.Errorf("credential %q: %v", p.Name, err)
+	}
 
 	hasScope := p.HasScope(policy.Scope)
 	switch {

@@ -2,6 +2,7 @@ package tenant
 
 import (
 	"context"
+	"fmt"
 	"slices"
 	"strings"
 
@@ -16,8 +17,20 @@ import (
 type Restriction struct {
 	// Selector is the restriction in PromQL syntax, or "" if there is none.
 	Selector string
-	// Matchers are the credential's own. To select series, use Permitted.
+	// Matchers are the credential's own, and have passed CheckMatchers. To select series, use Permitted.
 	Matchers []*labels.Matcher
+}
+
+// CheckMatchers fails unless each of a credential's matchers lists what it may see. An exclusion cannot be enforced:
+// {namespace!="secret"} matches every sum over that namespace, and its series that have exported_namespace instead.
+func CheckMatchers(matchers []*labels.Matcher) error {
+	for _, m := range matchers {
+		if m.Type == labels.MatchNotEqual || m.Type == labels.MatchNotRegexp || m.Matches("") {
+			return fmt.Errorf("matchers: %s uses != or !~, or matches the empty value; list the values that the "+
+				"credential may see instead, as in %s", m, labels.MustNewMatcher(labels.MatchRegexp, m.Name, "a|b"))
+		}
+	}
+	return nil
 }
 
 // Applies reports whether r may hide any series.
@@ -38,12 +51,9 @@ var (
 
 // Permitted returns the matchers of the series that may be read under a restriction that applies.
 //
-// A sum lacks most labels of its parts, so {namespace!="secret"} would match the spend of the team that works in that
-// namespace. A team's sums are therefore hidden unless each matcher says the same of the sum as of all its parts. A
-// department's sums include several teams, and are always hidden.
+// A sum has its department and cost_center from the organization file, whereas its parts can have other values from
+// their workloads. So a team's sums are hidden from a matcher on such a label, and a department's always are.
 func (r Restriction) Permitted() []*labels.Matcher {
-	// The labels department and cost_center do not qualify: a sum has them from the organization file, whereas its parts
-	// can have other values from their workloads.
 	tellsPartsApart := func(m *labels.Matcher) bool {
 		return m.Name != "team" && m.Name != model.MetricNameLabel && m.Name != SumLabel
 	}

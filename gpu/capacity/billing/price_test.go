@@ -35,9 +35,10 @@ func TestStatementsKeepRestrictions(t *testing.T) {
 	// Each matcher is the restriction of a credential. A line counts as a series of gpu.LedgerTeamSeconds, whose name
 	// starts with "varve:".
 	for m, want := range map[*labels.Matcher]float64{
-		labels.MustNewMatcher(labels.MatchEqual, "team", "a"):                3,
-		labels.MustNewMatcher(labels.MatchNotEqual, "namespace", "secret"):   6,
-		labels.MustNewMatcher(labels.MatchNotRegexp, "__name__", "varve:.*"): 0,
+		labels.MustNewMatcher(labels.MatchEqual, "team", "a"):             3,
+		labels.MustNewMatcher(labels.MatchEqual, "namespace", "open"):     2,
+		labels.MustNewMatcher(labels.MatchRegexp, "__name__", "varve:.*"): 7,
+		labels.MustNewMatcher(labels.MatchEqual, "__name__", "up"):        0,
 	} {
 		require.Equal(t, want, new(Book).newLineReader([]*labels.Matcher{m}).visible(lines).Sum(), m)
 	}

@@ -23,7 +23,7 @@ func WholeTeams(
 	if !slices.ContainsFunc(matchers, func(m *labels.Matcher) bool { return m.Name != "team" }) {
 		return func(team string) bool { return rules.Selector(matchers).Matches(labels.FromStrings("team", team)) }, nil
 	}
-	// The sums by team cannot tell whether they include, for example, the time of a user who is ruled out.
+	// Budgets and quotas are compared with the sums by team, which a credential for a user or a node cannot see.
 	if slices.ContainsFunc(matchers, func(m *labels.Matcher) bool { return sumLacks(ledger.TeamSeconds, m.Name) }) {
 		return func(string) bool { return false }, nil
 	}

@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/prometheus/common/model"
-	"github.com/prometheus/prometheus/model/labels"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/gpu/ledger"
@@ -111,10 +110,6 @@ func (s *Scope) Selector(metric string, matchers ...string) string {
 	}
 	if s.Team != "" && metric != ledger.RecordedSeconds {
 		matchers = append(slices.Clip(matchers), fmt.Sprintf("team=%q", s.Team))
-	}
-	// The sum lacks these labels, so requiring them selects nothing.
-	for _, label := range s.UncheckedLabels(metric) {
-		matchers = append(slices.Clip(matchers), labels.MustNewMatcher(labels.MatchNotEqual, label, "").String())
 	}
 	metric = s.Metric(metric)
 	if len(matchers) == 0 {

@@ -237,13 +237,11 @@ export class Snapshot {
     // Only the ledger tells a team that its GPU has failed.
     const state = this.restricted ? [...BOOKED, "unhealthy"] : BOOKED;
     fields = ["utilization", ...fields];
-    const [gpus, owners, faults, booked, allocated, ...values] = await Promise.all([
+    const [gpus, owners, faults, booked, ...values] = await Promise.all([
       this.query(`group by (${location}, model) (varve:gpu_info${match})${own}`).then(inventory),
       this.query(`sum by (uuid, cluster, team, workload, user) (${SHARE}${match})`),
       this.query(`max by (uuid, reason, xid) (${FAULT}${match})`),
       this.query(`group by (uuid, state) (${LEDGER}${selector({ ...this.labels, state })})`),
-      // A restricted credential may see that a GPU is allocated, but not to whom.
-      this.restricted ? this.query(`max by (uuid) (varve:gpu_allocated${match}) > 0`) : [],
       ...fields.map(this.read),
     ]);
 
@@ -253,8 +251,7 @@ export class Snapshot {
     assign(gpus, fields, values);
 
     // Derive each state from the readings, and then let the ledger override it.
-    const taken = new Set(allocated.map((s) => s.labels.uuid));
-    for (const gpu of gpus.values()) gpu.state = stateOf(gpu, gpu.owners.length > 0 || taken.has(gpu.labels.uuid));
+    for (const gpu of gpus.values()) gpu.state = stateOf(gpu, gpu.owners.length > 0);
     for (const { labels } of booked) {
       const gpu = gpus.get(labels.uuid);
       if (!gpu || gpu.state === "unhealthy") continue;

@@ -118,7 +118,6 @@ export class Overview {
     `varve:gpu_info${m}${this.restricted ? ` or on (uuid) group by (${LOCATION}) (${SHARE}${m})` : ""}`;
   private read = (name: string, m: string) =>
     this.restricted ? `(${reading(name, m, LOCATION, true)})` : `varve:gpu_${name}${m}`;
-  private held: Expr = (m) => `(${SHARE}${m}${this.restricted ? ` or varve:gpu_allocated${m} > 0` : ""})`;
   /** The utilization of the GPUs without a fault. test is a comparison such as "< 0.05", or empty. */
   private working = (m: string, test: string) =>
     `${this.read("utilization_ratio", m)} ${test} unless on (uuid) ${FAULT}${m}`;
@@ -134,10 +133,10 @@ export class Overview {
   /** The GPUs in each state, as in a Snapshot. */
   private states: Record<State, Expr> = {
     busy: (m) => this.running(m, `>= ${BUSY_RATIO}`),
-    idle: (m) => `${this.running(m, `< ${BUSY_RATIO}`)} and on (uuid) ${this.held(m)}`,
+    idle: (m) => `${this.running(m, `< ${BUSY_RATIO}`)} and on (uuid) ${SHARE}${m}`,
     stalled: (m) => this.waiting(m, ["stalled"]),
     blocked: (m) => this.waiting(m, ["blocked"]),
-    free: (m) => `${this.running(m, `< ${BUSY_RATIO}`)} unless on (uuid) ${this.held(m)}`,
+    free: (m) => `${this.running(m, `< ${BUSY_RATIO}`)} unless on (uuid) ${SHARE}${m}`,
     unavailable: (m) =>
       `group by (${LOCATION}) (${this.booked(m, ["unavailable"])}) unless on (uuid) (${this.states.unhealthy(m)})`,
     unhealthy: (m) => `group by (${LOCATION}) (${FAULT}${m}) unless on (uuid) ${this.missing(m)}`,
@@ -321,7 +320,7 @@ export class Overview {
       read("temperature"),
       each("count", power),
       this.countNodes(match),
-      this.query(`count(${this.narrow(`group by (uuid) (${this.held(match)})`)})`).then(total),
+      this.query(`count(${this.narrow(`group by (uuid) (${SHARE}${match})`)})`).then(total),
     ]);
     groups = groups.map((g) => ({
       ...g,
