@@ -21,7 +21,9 @@ func TestFixtureFormat4(t *testing.T) {
 		{"start timestamps", checkFixtureStartTimestamps},
 		{"steady chunks", checkFixtureSteadyChunks},
 	} {
-		t.Run(tc.name, func(t *testing.T) { tc.check(openFixture(t, format4Fixture)) })
+		for _, file := range []string{format4Fixture, ed586fefFixture} {
+			t.Run(tc.name+" in "+filepath.Base(file), func(t *testing.T) { tc.check(openFixture(t, file)) })
+		}
 	}
 }
 

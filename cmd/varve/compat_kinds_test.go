@@ -38,6 +38,9 @@ const bucket2Fixture = fixtureDir + "/v0.1.0-bucket2.zip"
 // format4Fixture has a data directory of format 4, with steady chunks and the state of encoders.
 const format4Fixture = fixtureDir + "/v0.1.0-format4.zip"
 
+// ed586fefFixture has the formats of format4Fixture, as the released commit ed586fef wrote them.
+const ed586fefFixture = fixtureDir + "/v0.1.0-ed586fef.zip"
+
 // Directories in completeFixture.
 const (
 	fixtureBlocks    = "bucket/__varve__/blocks/" + modelTenant
@@ -53,6 +56,7 @@ func TestFixturesAreUnchanged(t *testing.T) {
 		format3Fixture:    "da2a359ab1c1ac0ea65960cd4db9bb8fd647bdacd2ec8326c5585ef19a8214ca",
 		bucket2Fixture:    "fd8537e0596ae8f0d96b84b61d7dbaf511a82624ee74d3efc13cb91dbe524a6d",
 		format4Fixture:    "0b2384b44878acc120b2b931c1a178ac9f76a51c3d552da25ad967337866fb6f",
+		ed586fefFixture:   "83381ad3c312f29bdf854660ff4d45fc3a16c596863d2279902ae6a6c3ae2914",
 		remoteFixture:     "3632872d796d64dda07142d68f4131a2ee6f023188311b5956e9e46264b41dc8",
 	}
 	got := map[string]string{}
