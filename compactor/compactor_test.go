@@ -294,7 +294,6 @@ func (env *testEnv) modifyObject(object string, f func([]byte) []byte) {
 }
 
 // Three ingesters must not outvote an imported day, which has a single source.
-// The first block counts as such a day because its samples span 20 hours; see block.Manifest.VoteWeight.
 func TestResentValuesDoNotChangeADay(t *testing.T) {
 	env := &testEnv{t: t, bucket: newMemBucket(), want: map[string]string{}}
 	ls := labels.FromStrings("__name__", "x")

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"time"
 
@@ -101,12 +102,26 @@ func isOpen(day *catalog.Period, cfg Config, now time.Time) bool {
 // planOpenDay returns a job for each range that has several blocks, newest first.
 func planOpenDay(day *catalog.Period, cfg Config, now time.Time) (jobs []mergeJob) {
 	for same := range source.Runs(day.Received, (*block.Manifest).TimeRange) {
-		if len(same) > 1 && waitElapsed(same, cfg, now) {
+		if len(same) > 1 && waitElapsed(same, cfg, now) && keepsOrder(same, day.Received) {
 			jobs = append(jobs, mergeJob{TimeRange: same[0].TimeRange(), period: day, inputs: same})
 		}
 	}
 	slices.Reverse(jobs)
 	return jobs
+}
+
+// keepsOrder reports whether merging blocks of one range would leave the first value of each sample the first. The
+// result counts as stored when its oldest input was, so no other block of that time may have come between the inputs.
+func keepsOrder(inputs, all []*block.Manifest) bool {
+	oldest, newest := int64(math.MaxInt64), int64(0)
+	for _, m := range inputs {
+		oldest, newest = min(oldest, m.OldestTime()), max(newest, m.OldestTime())
+	}
+	merged := inputs[0].TimeRange()
+	return !slices.ContainsFunc(all, func(m *block.Manifest) bool {
+		isOther := m.TimeRange() != merged && m.TimeRange().Overlaps(merged)
+		return isOther && oldest < m.OldestTime() && m.OldestTime() < newest
+	})
 }
 
 // waitElapsed reports whether the newest block was created long enough ago to merge. A sample backfill of under 10% of

@@ -96,7 +96,7 @@ type Options struct {
 	// OwnedSlots returns the slots that this ingester currently owns. Setting it makes the series limit
 	// cluster-wide. It requires SlotKeys.
 	OwnedSlots func() slots.Set
-	// ReplicationFactor is the number of owners of each slot. It only scales metrics.
+	// ReplicationFactor is the number of owners of each slot. It scales metrics, and uploads record it.
 	ReplicationFactor int
 	// PeerSlots returns the slots for which other ingesters hold samples. A series in one of them may exist in the
 	// cluster even if it is new to this ingester. It defaults to all slots, and must not block.
@@ -217,7 +217,7 @@ func New(cfg Config, opts Options) (*Ingester, error) {
 		BlockDuration: cfg.BlockDuration, LocalRetention: cfg.LocalRetention, VisibleAfter: cfg.VisibleAfter,
 		SegmentSize: cfg.chunkSegmentSize(), Catalog: i.catalog, ReplicaLabels: opts.ReplicaLabels, Now: opts.Now,
 		FreeBytes: i.dataDir.FreeBytes, Slots: i.slots, Watermark: i.watermark, Pool: shipper.NewPool(opts.Registerer),
-		TakeTurn: newTurns(cfg.MemoryLimit).take,
+		TakeTurn: newTurns(cfg.MemoryLimit).take, ReplicationFactor: opts.ReplicationFactor,
 	}
 
 	opts.Queries.AddCache(i.indexCache.Size)

@@ -21,8 +21,8 @@ import (
 //   - A token (NewToken, RepeatableToken). The block has samples that no other ID stands for. Without a token, a block
 //     that lacks those samples but lists the same tombstones would supersede it.
 //
-// Every ID has two side effects. The number of sources is the block's vote when values conflict (VoteWeight). The
-// newest timestamp among them counts as the arrival of data (NewestTime), after which the compactor waits for more.
+// Every ID has two side effects. The oldest timestamp among them decides between conflicting values (OldestTime). The
+// newest among them counts as the arrival of data (NewestTime), after which the compactor waits for more.
 
 // SortSources sorts ids in place, and returns them without duplicates.
 func SortSources(ids []ulid.ULID) []ulid.ULID {
@@ -112,17 +112,15 @@ func (m *Manifest) Supersedes(o *Manifest) bool {
 	return m.From <= o.From && m.To >= o.To && m.HasSourcesOf(o)
 }
 
-// VoteWeight keeps a sender from changing stored samples by repeating their timestamps: a merged block outvotes as many
-// replicas as it has sources, and a compacted or imported day outvotes any number.
-// When chunks conflict at a timestamp, package replicas picks the value with the most weight. An ingester has 1.
-func (m *Manifest) VoteWeight() int {
-	// n sources weigh 2n-1, which exceeds n from two sources on. The upload of a single ingester weighs 1.
-	weight := max(1, 2*len(m.Sources)-1)
-	isCompactedOrImported := m.TimeRange() == UTCDays.Day(m.From)
-	if isCompactedOrImported {
-		weight += 1 << 16
+// OldestTime returns when the block's first samples were written to any block, in Unix milliseconds. It is positive. Of
+// conflicting values, package replicas keeps the one that was stored first.
+func (m *Manifest) OldestTime() int64 {
+	for _, id := range m.Sources { // They are sorted by time.
+		if id.Time() > 0 { // A RepeatableToken has none.
+			return int64(id.Time())
+		}
 	}
-	return weight
+	return 1
 }
 
 // NewestTime returns the newest timestamp up to limit in the ULIDs of sources, in Unix milliseconds. It approximates

@@ -28,7 +28,6 @@ func TestMeaningsOfSources(t *testing.T) {
 		require.False(t, tombstone.Masks(&purged))
 		require.True(t, purged.Supersedes(&uploaded))
 		require.False(t, uploaded.Supersedes(&purged))
-		require.Greater(t, purged.VoteWeight(), uploaded.VoteWeight())
 	})
 
 	t.Run("exempt samples need a token to survive", func(t *testing.T) {

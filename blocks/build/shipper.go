@@ -22,6 +22,8 @@ type Shipper struct {
 	// TargetFileSize is the size in bytes above which no more metrics are added to a file. The default is 128 MiB.
 	TargetFileSize int64
 	MinShards      int // See Input.MinShards.
+	// ReplicationFactor is the number of ingesters to which the samples were sent. Zero means one.
+	ReplicationFactor int
 	// Progress, if not nil, must be the same in all attempts to upload one TSDB block.
 	Progress Progress
 	// Replaces are the results of an earlier upload of the same TSDB block, which have been damaged in the bucket.
@@ -40,6 +42,8 @@ type upload struct {
 	uploaded  map[string]bool   // By base name.
 	manifest  *block.Manifest   // Set once it is in the bucket.
 	committed bool
+
+	writeQuorum int // See block.Manifest.
 }
 
 // Upload converts and uploads b and returns the published manifests. dir must be empty. To limit disk usage, each file
@@ -67,6 +71,9 @@ func (s Shipper) Upload(
 		u := s.Progress[tr]
 		if u == nil {
 			u = &upload{names: map[string]string{}, uploaded: map[string]bool{}}
+			if s.ReplicationFactor > 1 {
+				u.writeQuorum = s.ReplicationFactor/2 + 1
+			}
 			s.Progress[tr] = u
 		}
 		err := u.resume(ctx, cat, tenant, dir, in, s.edit(meta, tr))
@@ -121,6 +128,7 @@ func (u *upload) write(ctx context.Context, cat *catalog.Catalog, tenant, dir st
 	if err != nil {
 		return err
 	}
+	m.WriteQuorum = u.writeQuorum
 	if err := cat.UploadManifest(ctx, tenant, m); err != nil {
 		return err
 	}

@@ -430,7 +430,7 @@ func TestWriteSingleReplica(t *testing.T) {
 
 // Backfill adds samples but does not overwrite existing ones.
 //
-// The existing block spans a day, so it outvotes the TSDB block in a conflict; see block.Manifest.VoteWeight.
+// The existing block was stored first, so it wins a conflict with the TSDB block.
 func TestWriteBackfill(t *testing.T) {
 	series := func(v float64, gpu string, hours ...int64) testSeries {
 		s := testSeries{labels: labels.FromStrings("__name__", "util", "gpu", gpu)}

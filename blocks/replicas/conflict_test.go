@@ -160,3 +160,39 @@ func TestCorruptChunkFailsTheRead(t *testing.T) {
 	require.ErrorIs(t, it.Err(), errCorrupt)
 	require.ErrorIs(t, merged.AppendFloats(&samples.Floats{}, 0, 10, samples.All), errCorrupt)
 }
+
+func TestFirstAcknowledgedValueStays(t *testing.T) {
+	type vote struct {
+		value  float64
+		stored Stored
+	}
+	live := func(v float64) vote { return vote{value: v} }
+	merged := func(v float64, since int64) vote { return vote{v, Stored{Since: since}} } // Or of a single ingester.
+	upload := func(v float64, since int64) vote { return vote{v, Stored{Since: since, Quorum: 2}} }
+	for name, votes := range map[string][]vote{
+		"resent to one ingester":            {merged(1, 10), live(2)},
+		"resent twice":                      {merged(1, 10), merged(2, 20), merged(2, 30), live(2)},
+		"resent to three ingesters":         {upload(1, 10), upload(1, 11), live(2), live(2), live(2)},
+		"resent and uploaded":               {upload(1, 10), upload(1, 11), upload(2, 20), upload(2, 21), upload(2, 22)},
+		"resent and merged":                 {upload(1, 10), upload(1, 11), merged(2, 20)},
+		"a rejected value is uploaded":      {upload(2, 10), live(1), live(1)},
+		"a rejected value is the oldest":    {upload(2, 10), upload(1, 11), upload(1, 12)},
+		"a rejected value is sent again":    {upload(2, 10), upload(1, 11), upload(1, 12), upload(2, 20), upload(2, 21)},
+		"one replica still has the samples": {upload(1, 10), live(1), live(2), live(2)},
+	} {
+		t.Run(name, func(t *testing.T) {
+			for range votes { // In each rotation.
+				votes = append(votes[1:], votes[0])
+				var all []Chunk
+				for _, v := range votes {
+					c := chunkOf(t, point{5, v.value})
+					if c.Stored = v.stored; v.stored.Since > 0 {
+						c.Samples = Merge([]Chunk{c}, 0, 10) // A block has no encoded chunks.
+					}
+					all = append(all, c)
+				}
+				require.Equal(t, []point{{5, 1}}, readPoints(t, Merge(all, 0, 10).Iterator(nil)))
+			}
+		})
+	}
+}

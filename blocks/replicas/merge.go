@@ -1,6 +1,6 @@
 // Package replicas merges the replicas of a series: its copies on different ingesters. The result is the union of their
-// samples, with one sample per timestamp. Identical chunks are collapsed without decoding, and conflicting values are
-// resolved by majority, or else reported as a tie. Package dedup handles HA replicas, which come from different
+// samples, with one sample per timestamp. Identical chunks are collapsed without decoding, and of conflicting values,
+// the first that was acknowledged stays; see vote. Package dedup handles HA replicas, which come from different
 // Prometheus servers.
 package replicas
 
@@ -27,7 +27,19 @@ type Chunk struct {
 	MinTime, MaxTime int64
 	// Weight is the number of replicas that have the samples.
 	Weight int
+	// Stored is zero for the samples of an ingester, which has checked them against its own, but not against the bucket.
+	// If it is set, Samples must not be a chunkenc.Chunk, because identical ones are collapsed.
+	Stored Stored
 }
+
+// Stored describes samples in the bucket.
+type Stored struct {
+	Since  int64 // When they were written to a block, in Unix ms. It is positive.
+	Quorum int   // The weight that shows a value to have been acknowledged.
+}
+
+// arrival orders samples by when they were stored. An ingester's come last.
+func (s Stored) arrival() int64 { return cmp.Or(s.Since, math.MaxInt64) }
 
 // FromMeta converts a loaded TSDB chunk of one replica.
 func FromMeta(m chunks.Meta) Chunk {
@@ -53,8 +65,8 @@ type Series struct {
 	mint, maxt int64   // inclusive sample range
 }
 
-// TieObserver learns of ties. In a tie, different values share the most weight at a timestamp. The series then has one
-// of them, which may be a value that a quorum of ingesters has rejected.
+// TieObserver learns of ties. In a tie, the vote cannot tell which value was acknowledged first. The series then has
+// one of them, which may be a value that a quorum of ingesters has rejected.
 type TieObserver interface {
 	// ObserveTie is called with the timestamp of a tie, in Unix ms, whenever that sample is read.
 	ObserveTie(t int64)
@@ -131,8 +143,7 @@ func (r *Series) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
 	return m
 }
 
-// mergeIterator merges possibly overlapping chunks. On a conflict the value with the most weight wins, because an
-// acknowledged value is on a majority of replicas.
+// mergeIterator merges possibly overlapping chunks.
 type mergeIterator struct {
 	series *Series
 	next   int // index of the first unopened chunk
@@ -155,6 +166,7 @@ type cursor struct {
 	t      int64
 	end    int64 // the chunk's MaxTime
 	weight int   // number of replicas with this chunk
+	stored Stored
 }
 
 func (m *mergeIterator) reset(r *Series) {
@@ -265,7 +277,7 @@ func (m *mergeIterator) openChunk(c *Chunk, t int64) {
 		it = m.free[n-1]
 		m.free = m.free[:n-1]
 	}
-	cur := cursor{it: c.Samples.Iterator(it), end: c.MaxTime, weight: c.Weight}
+	cur := cursor{it: c.Samples.Iterator(it), end: c.MaxTime, weight: c.Weight, stored: c.Stored}
 	if !m.step(&cur, t) {
 		m.free = append(m.free, cur.it)
 		return
@@ -299,56 +311,6 @@ func (m *mergeIterator) earliest() int {
 		}
 	}
 	return first
-}
-
-// outcome says how the replicas have voted on a sample.
-type outcome int
-
-const (
-	unanimous outcome = iota
-	decided           // One of the conflicting values has more weight than any other.
-	tied              // Several values share the most weight.
-)
-
-// vote picks among the samples at the timestamp of open[first].
-// Each value gets the total weight of the chunks that have it. In a tie, the chunk that was opened first wins.
-func (m *mergeIterator) vote(first int) (winner int, result outcome) {
-	if len(m.open) == 1 {
-		return first, unanimous
-	}
-	winner = first
-	maxWeight := 0
-	for i := range m.open {
-		a := &m.open[i]
-		if a.t != m.open[first].t {
-			continue
-		}
-		n := a.weight
-		differs := false
-		for j := range m.open {
-			b := &m.open[j]
-			if j == i || b.t != a.t {
-				continue
-			}
-			if sameValue(a, b) {
-				n += b.weight
-			} else {
-				differs = true
-			}
-		}
-		if !differs {
-			return i, unanimous
-		}
-		switch {
-		case n > maxWeight:
-			winner = i
-			maxWeight = n
-			result = decided
-		case n == maxWeight && !sameValue(a, &m.open[winner]):
-			result = tied
-		}
-	}
-	return winner, result
 }
 
 // sameValue reports whether two samples were sent as the same value. What a replica stores also depends on the other

@@ -93,7 +93,8 @@ func (c *Columns) AppendChunks(dst []replicas.Chunk, ref source.Ref, mint, maxt 
 func (c *Columns) chunk(ref source.Ref, mint, maxt int64) replicas.Chunk {
 	mint, maxt = c.Bounds(mint, maxt)
 	rows := &rawRows{table: c, ref: ref, mint: mint, maxt: maxt}
-	return replicas.Chunk{Samples: rows, MinTime: mint, MaxTime: maxt, Weight: c.manifest.VoteWeight()}
+	stored := replicas.Stored{Since: c.manifest.OldestTime(), Quorum: c.manifest.WriteQuorum}
+	return replicas.Chunk{Samples: rows, MinTime: mint, MaxTime: maxt, Weight: 1, Stored: stored}
 }
 
 // HasAggregatedSample reports whether the rows of a downsampled block stand for a sample in [mint, maxt] (Unix ms).

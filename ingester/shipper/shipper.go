@@ -36,6 +36,8 @@ import (
 type Options struct {
 	BlockDuration, LocalRetention, VisibleAfter time.Duration
 
+	ReplicationFactor int
+
 	SegmentSize   int64 // Of a block's chunk files, in bytes.
 	Catalog       *catalog.Catalog
 	ReplicaLabels func(tenant string) []string
@@ -276,6 +278,7 @@ func (s *Shipper) upload(ctx context.Context, b *tsdb.Block) (err error) {
 		Ranges:            block.Ranges(s.opts.BlockDuration.Milliseconds()),
 		KeepReplicaLabels: s.opts.ReplicaLabels(s.dir.Name),
 		TargetFileSize:    fileSize,
+		ReplicationFactor: s.opts.ReplicationFactor,
 		Admit:             s.dir.CheckNotErased,
 	}
 	written, err := converter.Upload(ctx, s.opts.Catalog, s.dir.Name, dir, b)
