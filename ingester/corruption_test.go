@@ -49,7 +49,7 @@ func TestBlockCorruptedBeforeUploadIsRescued(t *testing.T) {
 			require.Error(t, ti.Flush(t.Context()))
 			ti.append("a", new(batch).floats(metric("z"), sampleAt(time.Hour, 1)))
 			tenant := ti.head("a")
-			corrupt := tenant.dir.Blocks()[0]
+			corrupt := ti.localBlocks()[0]
 			ti.corruptInPlace(filepath.Join(corrupt, c.file), c.corrupt)
 
 			require.Error(t, ti.Flush(t.Context()), "the bucket is down")
@@ -136,7 +136,7 @@ func (b byteSlice) Range(start, end int) []byte { return b[start:end] }
 
 // damageBlock applies d to the only block of tenant a, which it returns. With atStart, the ingester is down meanwhile.
 func (ti *testIngester) damageBlock(d blockDamage, atStart bool) ulid.ULID {
-	name := ti.head("a").dir.Blocks()[0]
+	name := ti.localBlocks()[0]
 	if atStart {
 		require.NoError(ti.t, ti.Close())
 		defer ti.start()

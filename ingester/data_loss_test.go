@@ -227,7 +227,7 @@ func TestQuarantinedBlockIsReported(t *testing.T) {
 	require.NoError(t, ti.head("a").scheduler.cutAll(t.Context()))
 	ti.append("a", new(batch).floats(metric("x"), series.Sample{T: at(2*time.Hour + time.Minute), V: 1}))
 	require.NoError(t, ti.Close())
-	blocks := ti.tenants["a"].dir.Blocks()
+	blocks := ti.localBlocks()
 	require.Len(t, blocks, 1)
 	ti.corrupt(blocks[0]+"/index", func(b []byte) { clear(b) })
 	ti.start()

@@ -82,7 +82,7 @@ func (i *Ingester) checkDeletion(ctx context.Context, t *tenantDB) {
 func (i *Ingester) applyDeletion(ctx context.Context, t *tenantDB) error {
 	// For a tenant that stays, the bucket is read only once. Uploads and DropTenant keep the known version current.
 	if v := i.catalog.Known(t.name); v != nil {
-		if _, ok := t.dir.Generation(); ok && t.dir.CheckNotErased(v) == nil {
+		if _, ok, _ := t.dir.Generation(); ok && t.dir.CheckNotErased(v) == nil {
 			return nil
 		}
 	}
@@ -91,11 +91,15 @@ func (i *Ingester) applyDeletion(ctx context.Context, t *tenantDB) error {
 	if err != nil {
 		return err
 	}
-	if t.dir.CheckNotErased(v) != nil {
+	isErased, err := t.dir.IsErased(v)
+	if err != nil {
+		return err
+	}
+	if isErased {
 		return i.drop(t, v)
 	}
-	if _, ok := t.dir.Generation(); ok {
-		return nil
+	if _, recorded, err := t.dir.Generation(); recorded || err != nil {
+		return err
 	}
 	return t.dir.SetGeneration(v.TenantGeneration())
 }

@@ -260,7 +260,7 @@ func TestQueryOutlivesItsData(t *testing.T) {
 	ti.clock.advance(ti.cfg.VisibleAfter)
 	ti.runMaintenance(t.Context())
 	require.Empty(t, ti.read("a"))
-	require.Empty(t, ti.head("a").dir.Blocks())
+	require.Empty(t, ti.localBlocks())
 	ti.restart()
 	require.Equal(t, want, ti.selectAll(heldSource{selection: held}, "a"))
 }

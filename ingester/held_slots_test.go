@@ -196,7 +196,7 @@ func TestHeldSlotsWithQuarantinedBlock(t *testing.T) {
 			require.Empty(t, quarantined)
 			require.NoError(t, ti.Close())
 			dir := ti.tenants["a"].dir.Path
-			require.NoError(t, os.Truncate(filepath.Join(dir, ti.tenants["a"].dir.Blocks()[0], "index"), 10))
+			require.NoError(t, os.Truncate(filepath.Join(dir, ti.localBlocks()[0], "index"), 10))
 			ti.clock.advance(c.uploaded)
 			ti.startInCluster(nil)
 			require.Equal(t, c.want, ti.Slots().Held())

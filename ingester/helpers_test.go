@@ -500,3 +500,11 @@ func (ti *testIngester) closeHead(name string) {
 	require.NoError(ti.t, t.closeLocked(stateClosing))
 	t.endTransition(stateClosed, "close", errors.New("injected failure"))
 }
+
+// localBlocks returns the names of tenant a's block directories.
+func (ti *testIngester) localBlocks() []string {
+	ti.t.Helper()
+	names, err := ti.dataDir.Tenant("a").Blocks()
+	require.NoError(ti.t, err)
+	return names
+}

@@ -100,7 +100,7 @@ func TestMissingFilesAreReported(t *testing.T) {
 
 	var blocks []string // By time.
 	for _, times := range []time.Duration{uploaded, firstBlock, secondBlock} {
-		for _, name := range ti.tenants["a"].dir.Blocks() {
+		for _, name := range ti.localBlocks() {
 			if meta, err := bucket.ReadMetaFile(filepath.Join(ti.cfg.Dir, "a", name)); err == nil && meta.MinTime == at(times) {
 				blocks = append(blocks, "a/"+name)
 			}

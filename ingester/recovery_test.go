@@ -25,10 +25,10 @@ func TestCorruptBlockIsQuarantined(t *testing.T) {
 	ti.append("a", new(batch).floats(metric("x"), sampleAt(time.Hour, 2)))
 	require.NoError(t, ti.Close())
 	dir := ti.tenants["a"].dir.Path
-	name := ti.tenants["a"].dir.Blocks()[0]
+	name := ti.localBlocks()[0]
 	require.NoError(t, os.Truncate(filepath.Join(dir, name, "index"), 10))
 	ti.start()
-	require.Empty(t, ti.tenants["a"].dir.Blocks())
+	require.Empty(t, ti.localBlocks())
 	require.DirExists(t, filepath.Join(dir, quarantineDir, name))
 	ti.clock.advance(ti.cfg.VisibleAfter)
 	// Only the head's sample is left. It is formatted as seconds:value.

@@ -112,7 +112,7 @@ func TestExpendable(t *testing.T) {
 				ti.clock.advance(expiry.Add(offset).Sub(ti.clock.now()))
 				ti.runMaintenance(t.Context())
 			}
-			require.Equal(t, c.want, len(ti.tenants["a"].dir.Blocks()) == 0)
+			require.Equal(t, c.want, len(ti.localBlocks()) == 0)
 		})
 	}
 }
@@ -146,23 +146,23 @@ func TestBlocksKeptDuringBucketOutage(t *testing.T) {
 	require.Error(t, ti.Flush(t.Context()))
 	ti.clock.advance(time.Hour)
 	ti.runMaintenance(t.Context())
-	require.Len(t, ti.tenants["a"].dir.Blocks(), 1, "block is kept until it is uploaded")
+	require.Len(t, ti.localBlocks(), 1, "block is kept until it is uploaded")
 	require.NotEmpty(t, ti.read("a", byName("x")))
 
 	bkt.down = false
 	ti.runMaintenance(t.Context())
 	require.Len(t, ti.manifests(), 1)
 	require.Empty(t, ti.head("a").shipper.PendingUploads(ti.head("a").db))
-	require.Len(t, ti.tenants["a"].dir.Blocks(), 1, "upload is not visible yet")
+	require.Len(t, ti.localBlocks(), 1, "upload is not visible yet")
 
 	ti.clock.advance(time.Hour)
 	ti.restart() // The upload state is persistent.
 	ti.catalog.Bucket = unreadableBucket{ti.bkt}
 	ti.runMaintenance(t.Context())
-	require.Len(t, ti.tenants["a"].dir.Blocks(), 1, "upload has not been verified since the restart")
+	require.Len(t, ti.localBlocks(), 1, "upload has not been verified since the restart")
 	ti.catalog.Bucket = ti.bkt
 	ti.runMaintenance(t.Context())
-	require.Empty(t, ti.tenants["a"].dir.Blocks(), "block is served from the bucket")
+	require.Empty(t, ti.localBlocks(), "block is served from the bucket")
 }
 
 // Each value of failing is part of an object's name, and so stops the upload at another stage: the data file, the
@@ -245,7 +245,7 @@ func TestMissingBlockIsUploadedAgain(t *testing.T) {
 
 			ti.clock.advance(ti.cfg.VisibleAfter)
 			ti.runMaintenance(ctx)
-			require.Empty(t, ti.tenants["a"].dir.Blocks())
+			require.Empty(t, ti.localBlocks())
 			require.Equal(t, repaired, ti.objects())
 		})
 	}
@@ -304,7 +304,7 @@ func TestCompactedBlockIsNotUploadedAgain(t *testing.T) {
 	ti.clock.advance(ti.cfg.VisibleAfter)
 	ti.runMaintenance(ctx)
 	require.Equal(t, uploads, ti.Uploads())
-	require.Empty(t, ti.tenants["a"].dir.Blocks())
+	require.Empty(t, ti.localBlocks())
 }
 
 func TestIdleTenantClosesAndReopens(t *testing.T) {

@@ -116,7 +116,7 @@ func newTenant(ctx context.Context, env *tenantEnv, name string) (_ *tenantDB, e
 	if t.metadata, err = openMetadata(dir.Path, env.cfg.maxMetadataFamilies, t.log); err != nil {
 		return nil, err
 	}
-	t.tooOld.load(dir.Path)
+	t.tooOld.load(dir)
 	t.ctx, t.cancel = context.WithCancel(ctx)
 	return t, nil
 }

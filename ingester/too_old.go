@@ -2,7 +2,6 @@ package ingester
 
 import (
 	"encoding/json"
-	"os"
 	"path/filepath"
 	"sync"
 	"time"
@@ -74,13 +73,10 @@ func (l *tooOldLog) add(at, now int64) {
 	l.current.LastRejected = now
 }
 
-// load reads tooOldFile from dir. The file is only informational, so errors are ignored.
-func (l *tooOldLog) load(dir string) {
-	data, err := os.ReadFile(filepath.Join(dir, tooOldFile))
-	if err != nil {
-		return
-	}
-	if err := json.Unmarshal(data, &l.saved); err != nil {
+// load reads tooOldFile. The file is only informational, so the tenant can do without it.
+func (l *tooOldLog) load(dir *datadir.Tenant) {
+	if _, err := disk.ReadJSON(filepath.Join(dir.Path, tooOldFile), &l.saved); err != nil {
+		dir.Log.Error("record of the samples that were rejected as too old is unreadable", "err", err)
 		return
 	}
 	l.current = l.saved

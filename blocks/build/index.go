@@ -16,6 +16,8 @@ import (
 	tsdbenc "github.com/prometheus/prometheus/tsdb/encoding"
 	"github.com/prometheus/prometheus/tsdb/fileutil"
 	"github.com/prometheus/prometheus/tsdb/index"
+
+	"github.com/varvedb/varve/pkg/disk"
 )
 
 // bulkIndex is an index reader for decoding all series of a block on disk. It lists the symbols, because TSDB searches
@@ -49,27 +51,36 @@ func openIndex(b tsdb.BlockReader) (tsdb.IndexReader, error) {
 	if err != nil {
 		return nil, errors.Join(err, ix.Close())
 	}
-	data := file.Bytes()
-	// The header ends with the version. In version 1, references to symbols and series are plain byte offsets.
-	isV2 := len(data) >= index.HeaderLen && data[index.HeaderLen-1] == index.FormatV2
-	if !isV2 {
+	bulk := &bulkIndex{IndexReader: ix, file: file, table: labels.NewSymbolTable()}
+	isV2 := false
+	err = disk.ReadMapped(func() error { // A reader that stayed open would keep the block from being closed.
+		// The header ends with the version. In version 1, references to symbols and series are plain byte offsets.
+		data := file.Bytes()
+		if isV2 = len(data) >= index.HeaderLen && data[index.HeaderLen-1] == index.FormatV2; !isV2 {
+			return nil
+		}
+		return bulk.listSymbols()
+	})
+	switch {
+	case err != nil:
+		return nil, errors.Join(err, bulk.Close())
+	case !isV2:
 		return ix, file.Close()
 	}
+	return bulk, nil
+}
 
-	bulk := &bulkIndex{IndexReader: ix, file: file, table: labels.NewSymbolTable()}
+func (x *bulkIndex) listSymbols() error {
 	count := 0 // Growing the list would take five times its size.
-	for symbols := ix.Symbols(); symbols.Next(); {
+	for symbols := x.Symbols(); symbols.Next(); {
 		count++
 	}
-	bulk.symbols = make([]string, 0, count)
-	symbols := ix.Symbols()
+	x.symbols = make([]string, 0, count)
+	symbols := x.Symbols()
 	for symbols.Next() {
-		bulk.symbols = append(bulk.symbols, symbols.At())
+		x.symbols = append(x.symbols, symbols.At())
 	}
-	if err := symbols.Err(); err != nil {
-		return nil, errors.Join(err, bulk.Close())
-	}
-	return bulk, nil
+	return symbols.Err()
 }
 
 // entry returns the verified entry of a series: the number of its labels, their symbols, and its chunks.

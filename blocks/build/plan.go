@@ -13,6 +13,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/invariants"
 )
 
@@ -106,7 +107,12 @@ func (p *Plan) WriteShard(ctx context.Context, out Output, i int, parts []*block
 	out.shard = encoding.Shard{Index: uint32(i), Count: uint32(p.Shards)}
 	out.otherParts = written(parts)
 	out.uploadID = block.NewUploadID()
-	return p.write(ctx, out)
+	var part *block.Manifest
+	err := disk.ReadMapped(func() (err error) { // TSDB blocks and temporary files are mapped.
+		part, err = p.write(ctx, out)
+		return err
+	})
+	return part, err
 }
 
 func written(parts []*block.Manifest) []*block.Manifest {

@@ -28,6 +28,7 @@ import (
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/loop"
+	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
@@ -95,7 +96,10 @@ func (c *Catalog) Tenants(ctx context.Context) (tenants []string, err error) {
 		}
 	})
 
-	files, _ := os.ReadDir(c.Dir) // It may not exist.
+	files, dirErr := os.ReadDir(c.Dir)
+	if !errors.Is(dirErr, os.ErrNotExist) {
+		err = errors.Join(err, dirErr)
+	}
 	for _, f := range files {
 		if name, ok := strings.CutSuffix(f.Name(), ".json"); ok && c.LastSeen(name).Number > 0 {
 			tenants = append(tenants, name)
@@ -162,7 +166,10 @@ func (c *Catalog) Read(ctx context.Context, tenant string) (*Version, error) {
 func (c *Catalog) Reread(ctx context.Context, tenant string) (_ *Version, err error) {
 	defer func() { c.countDamage(err) }()
 	// Get seen before listing the log. In the other order, a concurrent commit would look like a rollback.
-	seen := c.LastSeen(tenant)
+	seen, err := c.lastSeen(tenant)
+	if err != nil {
+		return nil, err
+	}
 	last, err := c.lastCommit(bucket.WithoutCache(ctx), tenant)
 	if err != nil {
 		return nil, err
@@ -402,24 +409,34 @@ func (c *Catalog) Known(tenant string) *Version {
 	return c.known[tenant]
 }
 
-// LastSeen is like Known, but falls back to the copy in Dir, and then to the empty version. The copy has only the
-// position in the log and the operations with tombstones.
-func (c *Catalog) LastSeen(tenant string) *Version {
+// lastSeen is like LastSeen, but fails if the copy is unreadable, because a rollback would then go unnoticed.
+func (c *Catalog) lastSeen(tenant string) (*Version, error) {
 	if v := c.Known(tenant); v != nil {
-		return v
+		return v, nil
 	}
+	v := &Version{}
 	if c.Dir == "" {
-		return &Version{}
+		return v, nil
 	}
-	data, err := os.ReadFile(filepath.Join(c.Dir, tenant+".json"))
+	path := filepath.Join(c.Dir, tenant+".json")
+	exists, err := disk.ReadJSON(path, v)
+	if exists && err == nil {
+		err = v.validate(tenant)
+	}
 	if err != nil {
-		return &Version{}
+		// Queries would take Unavailable for an outage of the bucket, and go on without the tombstones.
+		return &Version{}, series.Errorf(series.Corrupt,
+			"read the last commit seen of tenant %s: %v; unless the bucket may have been rolled back, delete %s",
+			tenant, err, path)
 	}
-	var v Version
-	if json.Unmarshal(data, &v) != nil || v.validate(tenant) != nil {
-		return &Version{}
-	}
-	return &v
+	return v, nil
+}
+
+// LastSeen is like Known, but falls back to the copy in Dir, and then to the empty version. The copy has only the
+// position in the log and the operations with tombstones. If it is unreadable, Read reports that.
+func (c *Catalog) LastSeen(tenant string) *Version {
+	v, _ := c.lastSeen(tenant)
+	return v
 }
 
 // After reports whether v is newer than o.

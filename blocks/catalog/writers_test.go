@@ -102,3 +102,23 @@ func TestStrayFilesAreNotTenants(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, []string{".hidden", "a", "without-catalog"}, tenants)
 }
+
+func TestUnreadableCopyIsNeitherAbsentNorReplaced(t *testing.T) {
+	running := New(objstore.NewInMemBucket())
+	running.Dir = t.TempDir()
+	require.NoError(t, running.Create(t.Context(), "a"))
+	path := filepath.Join(running.Dir, "a.json")
+	require.NoError(t, os.WriteFile(path, []byte("{"), 0o666))
+
+	restarted := New(running.Bucket)
+	restarted.Dir = running.Dir
+	_, err := restarted.Read(t.Context(), "a")
+	require.ErrorContains(t, err, path)
+	content, err := os.ReadFile(path)
+	require.NoError(t, err)
+	require.Equal(t, "{", string(content))
+
+	require.NoError(t, os.Remove(path))
+	_, err = restarted.Read(t.Context(), "a")
+	require.NoError(t, err)
+}

@@ -87,7 +87,16 @@ func (c *Steady) Trusted(now int64) int64 {
 // The downtime is not added to the reading, so one of more than maxClockStep looks like a jump ahead.
 func (c *Steady) Load() {
 	saved := reading{uptime: c.uptime()}
-	if data, err := os.ReadFile(c.file); err == nil && json.Unmarshal(data, &saved) == nil {
+	exists, err := disk.ReadJSON(c.file, &saved)
+	if err != nil {
+		c.log.Error("last reading of the clock is unreadable, using the time of its file", "err", err)
+		info, err := os.Stat(c.file)
+		if err != nil {
+			return
+		}
+		saved = reading{Time: info.ModTime().UnixMilli(), uptime: c.uptime()}
+	}
+	if exists {
 		c.last.Store(&saved)
 	}
 }

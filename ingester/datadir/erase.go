@@ -29,13 +29,13 @@ const (
 )
 
 // Generation returns the catalog.Version.TenantGeneration of the tenant's directory, if one has been recorded.
-func (t *Tenant) Generation() (g ulid.ULID, ok bool) {
-	data, err := os.ReadFile(filepath.Join(t.Path, tenantGenerationFile))
+func (t *Tenant) Generation() (g ulid.ULID, recorded bool, _ error) {
+	recorded, err := disk.ReadJSON(filepath.Join(t.Path, tenantGenerationFile), &g)
 	if err != nil {
-		return g, false
+		return g, false, series.Errorf(series.Unavailable,
+			"%w; unless the samples beside that file may be those of a deleted tenant, delete the file", err)
 	}
-	err = json.Unmarshal(data, &g)
-	return g, err == nil
+	return g, recorded, nil
 }
 
 // SetGeneration records the generation of the tenant's directory.
@@ -44,15 +44,23 @@ func (t *Tenant) SetGeneration(g ulid.ULID) error {
 	return disk.WriteFile(filepath.Join(t.Path, tenantGenerationFile), data)
 }
 
-// CheckNotErased fails if the tenant that the directory belongs to has been deleted for good.
+// IsErased reports whether the tenant that the directory belongs to has been deleted for good.
 // A directory without a recorded generation is taken to belong to the current tenant of that name.
+func (t *Tenant) IsErased(v *catalog.Version) (bool, error) {
+	if v.Erasing() || v.TenantGeneration().IsZero() { // The directory's generation makes no difference.
+		return v.Erasing(), nil
+	}
+	g, recorded, err := t.Generation()
+	return recorded && g != v.TenantGeneration(), err
+}
+
+// CheckNotErased fails unless the directory is known to belong to the current tenant; see IsErased.
 func (t *Tenant) CheckNotErased(v *catalog.Version) error {
-	g, recorded := t.Generation()
-	deletedSince := recorded && !v.TenantGeneration().IsZero() && g != v.TenantGeneration()
-	if v.Erasing() || deletedSince {
+	isErased, err := t.IsErased(v)
+	if isErased {
 		return ErasedError(t.Name)
 	}
-	return nil
+	return err
 }
 
 // ErasedError is the retryable error for a tenant that is being erased.

@@ -140,11 +140,11 @@ func (t *Tenant) moveStrayFile() error {
 	return os.Rename(t.Path, dest)
 }
 
-// Blocks returns the names of the block directories, or nil if they cannot be listed.
-func (t *Tenant) Blocks() []string {
+// Blocks returns the names of the block directories.
+func (t *Tenant) Blocks() ([]string, error) {
 	entries, err := os.ReadDir(t.Path)
-	if err != nil {
-		return nil
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return nil, fmt.Errorf("list local blocks: %w", err)
 	}
 	var names []string
 	for _, e := range entries {
@@ -152,7 +152,7 @@ func (t *Tenant) Blocks() []string {
 			names = append(names, e.Name())
 		}
 	}
-	return names
+	return names, nil
 }
 
 func isBlockDir(e fs.DirEntry) bool {

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"os"
 	"path/filepath"
 	"slices"
@@ -13,6 +14,8 @@ import (
 	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
+
+	"github.com/varvedb/varve/pkg/disk"
 )
 
 // TSDB's suffixes for the directory of a block that is being written or deleted.
@@ -28,6 +31,15 @@ type localBlock struct {
 
 	mu     sync.Mutex          // Guards sorted.
 	sorted []storage.SeriesRef // Nil until a search for duplicates needs it.
+}
+
+// OpenBlock opens the TSDB block in dir. Its files are mapped, so its readers must be used within disk.ReadMapped.
+func OpenBlock(log *slog.Logger, dir string) (b *tsdb.Block, err error) {
+	err = disk.ReadMapped(func() error {
+		b, err = tsdb.OpenBlock(log, dir, nil, nil)
+		return err
+	})
+	return b, err
 }
 
 // times returns the block's inclusive time range. TSDB's MaxTime is exclusive.
@@ -95,7 +107,7 @@ func (h *Head) LoadBlocks() error {
 		}
 		var opened *tsdb.Block
 		err := h.fs.do("open block", dir, func() (err error) {
-			opened, err = tsdb.OpenBlock(h.opts.Logger, dir, nil, nil)
+			opened, err = OpenBlock(h.opts.Logger, dir)
 			return err
 		})
 		if err != nil {

@@ -7,13 +7,13 @@ import (
 	"io"
 	"maps"
 	"os"
-	"runtime/debug"
 	"slices"
 	"sort"
 	"sync/atomic"
 
 	"github.com/prometheus/prometheus/tsdb/fileutil"
 
+	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -71,7 +71,7 @@ func (f *chunkFile) offers(c chunk, r Range) bool {
 	return c.times.Min >= f.spans[0].Min && c.times.Overlaps(r)
 }
 
-// readPage returns the content of a page, and whether it is intact.
+// readPage returns the content of a page, and whether it is intact. The content is mapped; see disk.ReadMapped.
 func (f *chunkFile) readPage(p page) (data pageData, intact bool) {
 	if p.offset > int64(len(f.data)) {
 		return nil, false
@@ -90,14 +90,11 @@ func (f *chunkFile) isDamaged(p page) bool {
 
 // guardRead returns the result of verify, which reads a memory-mapped file, or false if that faults.
 func guardRead(verify func() bool) (intact bool) {
-	// A bad sector, or a file that was truncated after it was mapped, would otherwise kill the process with SIGBUS.
-	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true))
-	defer func() {
-		if recover() != nil {
-			intact = false
-		}
-	}()
-	return verify()
+	err := disk.ReadMapped(func() error {
+		intact = verify()
+		return nil
+	})
+	return intact && err == nil
 }
 
 type pageData []byte
@@ -145,11 +142,23 @@ func (h *Head) readChunks(f *chunkFile, s *Series) (chunkList, error) {
 	if !ok {
 		return nil, nil
 	}
-	data, ok := f.readPage(f.pages[i])
-	if !ok {
+	if f.isDamaged(f.pages[i]) {
 		return nil, h.corruptPage(f, f.pages[i])
 	}
-	return data.chunksOf(s.id), nil
+	return h.copyChunks(f, f.pages[i], s)
+}
+
+// copyChunks returns a copy of the chunks that a verified page has of a series.
+func (h *Head) copyChunks(f *chunkFile, p page, s *Series) (list chunkList, _ error) {
+	err := disk.ReadMapped(func() error {
+		frame := f.data[p.offset:]
+		list = slices.Clone(pageData(frame[frameHeaderSize:frameSize(frame)]).chunksOf(s.id))
+		return nil
+	})
+	if err != nil {
+		return nil, h.corruptPage(f, p)
+	}
+	return list, nil
 }
 
 // corruptPage returns the error for a damaged page, and has the next checkpoint look for damaged pages.

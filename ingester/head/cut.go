@@ -7,6 +7,8 @@ import (
 	"iter"
 	"math"
 	"slices"
+
+	"github.com/varvedb/varve/pkg/disk"
 )
 
 // CutOptions describes a cut. Times are in Unix ms.
@@ -56,7 +58,7 @@ func (h *Head) Cut(ctx context.Context, opts CutOptions) error {
 
 	maxBytes := min(cmp.Or(opts.MaxBlockBytes, maxBlockBytes), maxBlockBytes)
 	for _, times := range planBlocks(files, opts) {
-		if err := h.writeBlocks(ctx, files, times, maxBytes); err != nil {
+		if err := disk.ReadMapped(func() error { return h.writeBlocks(ctx, files, times, maxBytes) }); err != nil {
 			return fmt.Errorf("write block from %d to %d: %w", times.Min, times.Max, err)
 		}
 		if err := h.LoadBlocks(); err != nil {

@@ -15,6 +15,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb/chunks"
 
 	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -77,7 +78,7 @@ func (f *finder) find(ctx context.Context, h *Head, s *Series, t int64) (finding
 		if !f.consider(b.times()) {
 			continue
 		}
-		if err := f.searchBlock(h, b, s.Name()); err != nil {
+		if err := disk.ReadMapped(func() error { return f.searchBlock(h, b, s.Name()) }); err != nil {
 			h.opts.OnBlockError(b.Meta().ULID, err)
 			return finding{}, fmt.Errorf("read block %s: %w", b, err)
 		}
@@ -159,7 +160,7 @@ func (f *finder) searchFiles(h *Head, s *Series) error {
 			continue
 		}
 		if i, ok := file.pageFor(s); ok {
-			if err := f.searchPage(h, file, file.pages[i], s); err != nil {
+			if err := disk.ReadMapped(func() error { return f.searchPage(h, file, file.pages[i], s) }); err != nil {
 				return err
 			}
 		}

@@ -165,7 +165,7 @@ func (v *View) appendFromFiles(dst []replicas.Chunk, files []*chunkFile, s *Seri
 }
 
 // readChunks is like Head.readChunks, but does not verify a page for each of its series, most of which a query reads.
-func (v *View) readChunks(f *chunkFile, s *Series) (list chunkList, _ error) {
+func (v *View) readChunks(f *chunkFile, s *Series) (chunkList, error) {
 	i, ok := f.pageFor(s)
 	if !ok {
 		return nil, nil
@@ -177,15 +177,7 @@ func (v *View) readChunks(f *chunkFile, s *Series) (list chunkList, _ error) {
 		}
 		f.verifiedBy[i].Store(v.serial)
 	}
-	readable := guardRead(func() bool {
-		frame := f.data[p.offset:]
-		list = pageData(frame[frameHeaderSize:frameSize(frame)]).chunksOf(s.id)
-		return true
-	})
-	if !readable {
-		return nil, v.head.corruptPage(f, p)
-	}
-	return list, nil
+	return v.head.copyChunks(f, p, s)
 }
 
 // inRange reports whether a series is still in the head, and has a chunk or a late sample in the time range.

@@ -67,17 +67,22 @@ func (s *selection) AppendChunks(
 	return dst, nil
 }
 
+// appendBlockChunks appends copies of chunks, because the caller decodes them outside disk.ReadMapped.
 func (s *selection) appendBlockChunks(
 	dst []replicas.Chunk, b *blockReader, metas []chunkMeta,
 ) ([]replicas.Chunk, error) {
-	for _, c := range metas {
-		chunk, _, err := b.chunks.ChunkOrIterable(c.meta())
-		if err != nil {
-			return nil, s.db.blockError(b.id, fmt.Errorf("chunk %d: %w", c.ref, err))
+	err := s.db.readBlock(b, func() error {
+		for _, c := range metas {
+			chunk, _, err := b.chunks.ChunkOrIterable(c.meta())
+			if err != nil {
+				return fmt.Errorf("chunk %d: %w", c.ref, err)
+			}
+			chunk.Reset(slices.Clone(chunk.Bytes()))
+			dst = append(dst, replicas.Chunk{Samples: chunk, MinTime: c.mint, MaxTime: c.maxt, Weight: 1})
 		}
-		dst = append(dst, replicas.Chunk{Samples: chunk, MinTime: c.mint, MaxTime: c.maxt, Weight: 1})
-	}
-	return dst, nil
+		return nil
+	})
+	return dst, err
 }
 
 // Pace implements source.Pacer, which tells the deduplication of HA pairs how regularly the last samples of a series

@@ -162,12 +162,15 @@ func (s *selection) findInBlocks(ctx context.Context) error {
 			if s.truncated {
 				return nil
 			}
-			found, err := findCandidates(ctx, b.index, matchers)
+			err := s.db.readBlock(b, func() error {
+				found, err := findCandidates(ctx, b.index, matchers)
+				if err != nil {
+					return err
+				}
+				return s.addCandidates(ctx, b, found)
+			})
 			if err != nil {
-				return s.db.blockError(b.id, err)
-			}
-			if err := s.addCandidates(ctx, b, found); err != nil {
-				return s.db.blockError(b.id, err)
+				return err
 			}
 		}
 	}

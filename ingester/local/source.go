@@ -20,6 +20,7 @@ import (
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -44,16 +45,17 @@ func (e *BlockError) Error() string { return fmt.Sprintf("read local block %s: %
 
 func (e *BlockError) Unwrap() error { return e.Err }
 
-// blockError reports the error of reading a block, and returns it as a series.Corrupt error. It returns an error as it
-// is if the block cannot be at fault.
-func (db DB) blockError(id ulid.ULID, err error) error {
+// readBlock calls read within disk.ReadMapped. It reports an error, and returns it as a series.Corrupt error, unless
+// the block cannot be at fault.
+func (db DB) readBlock(b *blockReader, read func() error) error {
+	err := disk.ReadMapped(read)
 	if bucket.Classify(err) != bucket.Corrupt {
 		return err
 	}
 	if db.OnBlockError != nil {
-		db.OnBlockError(id, err)
+		db.OnBlockError(b.id, err)
 	}
-	return series.Errorf(series.Corrupt, "%w", &BlockError{ID: id, Err: err})
+	return series.Errorf(series.Corrupt, "%w", &BlockError{ID: b.id, Err: err})
 }
 
 // Scan is source.Source.Scan.
@@ -108,11 +110,7 @@ func (db DB) Labels(ctx context.Context, req source.Request, name string) ([]str
 	if err != nil {
 		return nil, err
 	}
-	all = source.Truncate(source.Union(all, inBlocks), req.Limit)
-	for i := range all {
-		all[i] = strings.Clone(all[i]) // It may point into a memory-mapped block.
-	}
-	return all, nil
+	return source.Truncate(source.Union(all, inBlocks), req.Limit), nil
 }
 
 // blockLabels returns the values of a label in the open blocks, or the label names if name is empty, with duplicates.
@@ -129,11 +127,16 @@ func (s *selection) blockLabels(ctx context.Context, name string) (all []string,
 	// Names, and the values of too many series, come from the indexes. They cover each block's whole time range.
 	for _, b := range s.blocks {
 		for _, matchers := range s.req.Selectors {
-			values, err := b.labels(ctx, name, matchers)
+			err := s.db.readBlock(b, func() error {
+				values, err := b.labels(ctx, name, matchers)
+				for _, value := range source.Truncate(source.Union(values), s.req.Limit) {
+					all = append(all, strings.Clone(value))
+				}
+				return err
+			})
 			if err != nil {
-				return nil, s.db.blockError(b.id, err)
+				return nil, err
 			}
-			all = append(all, values...)
 		}
 	}
 	return all, nil
@@ -206,11 +209,15 @@ func (s *selection) openBlocks(ctx context.Context) error {
 // selectsMoreThan reports whether a selector has more than n candidates. Errors are left for reading the block.
 func (b *blockReader) selectsMoreThan(ctx context.Context, selectors [][]*labels.Matcher, n int) bool {
 	for _, matchers := range selectors {
-		c, err := findCandidates(ctx, b.index, matchers)
-		if err != nil {
-			continue
-		}
-		if len(take(nil, c.postings, n+1)) > n {
+		found := 0
+		_ = disk.ReadMapped(func() error {
+			c, err := findCandidates(ctx, b.index, matchers)
+			if err == nil {
+				found = len(take(nil, c.postings, n+1))
+			}
+			return err
+		})
+		if found > n {
 			return true
 		}
 	}

@@ -14,6 +14,7 @@ import (
 
 	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/slots"
 )
@@ -157,8 +158,10 @@ func (s *Slots) OfSeries(tenant string, inHead *head.Series) slots.Slot {
 
 // HoldBlock holds the slot of each series in a block.
 func (s *Slots) HoldBlock(ctx context.Context, tenant string, b bucket.IndexSource) error {
-	return bucket.EachSeries(ctx, b, nil, func(_ storage.SeriesRef, ls labels.Labels) error {
-		s.Hold(s.opts.Keys.SlotForLabels(tenant, ls))
-		return nil
+	return disk.ReadMapped(func() error {
+		return bucket.EachSeries(ctx, b, nil, func(_ storage.SeriesRef, ls labels.Labels) error {
+			s.Hold(s.opts.Keys.SlotForLabels(tenant, ls))
+			return nil
+		})
 	})
 }

@@ -22,6 +22,7 @@ import (
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -130,9 +131,10 @@ func (s *Shipper) confirmCorruption(ctx context.Context, b *tsdb.Block, uploadEr
 // verify reads a whole block, and records whether it is corrupt.
 func (s *Shipper) verify(ctx context.Context, b *tsdb.Block) {
 	id := b.Meta().ULID
-	err := verifyBlock(ctx, b)
+	read := func() error { return verifyBlock(ctx, b) }
+	err := disk.ReadMapped(read)
 	if bucket.Classify(err) == bucket.Corrupt { // Classify treats unknown errors as corruption, so confirm it.
-		err = verifyBlock(ctx, b)
+		err = disk.ReadMapped(read)
 	}
 	switch {
 	case err == nil:
@@ -179,11 +181,13 @@ func verifyBlock(ctx context.Context, b *tsdb.Block) error {
 // file. A bit that flips later would change a label, or hide series, without an error. The check costs as much as
 // opening the block, which reads neither its series nor its postings.
 func verifyIndexTables(b *tsdb.Block) error {
-	ix, err := index.NewFileReader(filepath.Join(b.Dir(), bucket.IndexFile), index.DecodePostingsRaw)
-	if err != nil {
-		return err
-	}
-	return ix.Close()
+	return disk.ReadMapped(func() error {
+		ix, err := index.NewFileReader(filepath.Join(b.Dir(), bucket.IndexFile), index.DecodePostingsRaw)
+		if err != nil {
+			return err
+		}
+		return ix.Close()
+	})
 }
 
 // replaceCorrupt replaces a corrupt block that was never uploaded by its readable part, and quarantines it. This
@@ -219,7 +223,7 @@ func (s *Shipper) replaceCorrupt(
 }
 
 // rescue reports data loss and writes the readable part of a corrupt block to a new block.
-func (s *Shipper) rescue(ctx context.Context, b *tsdb.Block, corruption error) (err error) {
+func (s *Shipper) rescue(ctx context.Context, b *tsdb.Block, corruption error) error {
 	meta := b.Meta()
 	s.log.Error("block was corrupted before upload, rescuing readable data", "block", meta.ULID, "err", corruption)
 	// Report first. After the repair, nothing would show a restarted process that samples are missing.
@@ -238,16 +242,14 @@ func (s *Shipper) rescue(ctx context.Context, b *tsdb.Block, corruption error) (
 	if err != nil {
 		return err
 	}
-	defer func() {
-		if p := recover(); p != nil { // TSDB can panic on a corrupt index.
-			err = fmt.Errorf("read index: %v", p)
-		}
-		if bucket.Classify(err) == bucket.Corrupt {
-			s.log.Error("corrupt block has no readable data, this ingester lost it", "block", meta.ULID, "err", err)
-			err = nil
-		}
-	}()
-	_, err = writer.Write(s.dir.Path, readableBlock{b}, meta.MinTime, meta.MaxTime, &meta)
+	err = disk.ReadMapped(func() error {
+		_, err := writer.Write(s.dir.Path, readableBlock{b}, meta.MinTime, meta.MaxTime, &meta)
+		return err
+	})
+	if bucket.Classify(err) == bucket.Corrupt {
+		s.log.Error("corrupt block has no readable data, this ingester lost it", "block", meta.ULID, "err", err)
+		return nil
+	}
 	return err
 }
 
@@ -272,12 +274,15 @@ type readableIndex struct {
 }
 
 func (i readableIndex) Series(ref storage.SeriesRef, builder *labels.ScratchBuilder, metas *[]chunks.Meta) error {
-	err := i.IndexReader.Series(ref, builder, metas)
+	err := disk.ReadMapped(func() error { return i.IndexReader.Series(ref, builder, metas) })
 	if bucket.Classify(err) == bucket.Corrupt {
 		return storage.ErrNotFound // Makes TSDB skip the series.
 	}
 	*metas = slices.DeleteFunc(*metas, func(m chunks.Meta) bool {
-		_, _, err := i.chunks.ChunkOrIterable(m)
+		err := disk.ReadMapped(func() error {
+			_, _, err := i.chunks.ChunkOrIterable(m)
+			return err
+		})
 		return bucket.Classify(err) == bucket.Corrupt
 	})
 	return err

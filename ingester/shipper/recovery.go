@@ -14,6 +14,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb/tombstones"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -27,7 +28,10 @@ func (s *Shipper) blockMeta(block string) (*bucket.Meta, error) {
 // reports it as lost, and only then quarantines the corrupt ones.
 func (s *Shipper) RecoverBlocks(ctx context.Context) error {
 	var unreadable []tsdb.BlockMeta
-	present := s.dir.Blocks()
+	present, err := s.dir.Blocks()
+	if err != nil {
+		return err
+	}
 	entry, _ := s.dir.Inventory()
 	for id := range entry.Blocks {
 		if !slices.Contains(present, id.String()) {
@@ -107,7 +111,7 @@ func (s *Shipper) checkBlock(name string, id ulid.ULID) error {
 	if err := s.removeCorruptTombstones(name); err != nil {
 		return err
 	}
-	b, err := tsdb.OpenBlock(s.log, filepath.Join(s.dir.Path, name), nil, nil)
+	b, err := head.OpenBlock(s.log, filepath.Join(s.dir.Path, name))
 	if err != nil {
 		return err
 	}
