@@ -2,8 +2,10 @@ package querier
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"runtime"
+	"sync"
 	"time"
 
 	"github.com/prometheus/prometheus/model/labels"
@@ -12,6 +14,7 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/util/stats"
 
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/promparser"
 	"github.com/varvedb/varve/pkg/querystats"
@@ -36,6 +39,8 @@ type engine struct {
 	// wrap, if set, returns the storage that queries read in place of the querier's own. See rules.Query.Wrap.
 	wrap func(storage.Queryable) storage.Queryable
 	sink rules.Sink // may be nil; see rules.Query.Sink
+	// identity may be nil; see rules.Query.Identity.
+	identity func(labels.Labels) uint64
 }
 
 func (e engine) NewInstantQuery(
@@ -93,6 +98,7 @@ func (e engine) newQuery(ctx context.Context, data storage.Queryable, parsed pla
 		return nil, err
 	}
 
+	q.whole = readRange(q.statement)
 	// Scans read the querier's own storage directly, not through Prometheus' interfaces.
 	if own, ok := data.(queryable); ok {
 		q.stores = own.stores
@@ -129,6 +135,7 @@ type query struct {
 	// Neither syntax tree is ever modified. That of statement has start() and the like resolved for this time range.
 	parsed    plan.Query
 	statement *parser.EvalStmt
+	whole     block.TimeRange // what the query reads, or the query of which it is a piece
 
 	e           engine
 	queryable   storage.Queryable
@@ -164,6 +171,7 @@ func (q *query) execBetween(ctx context.Context, start, end time.Time) *promql.R
 	if err != nil {
 		return &promql.Result{Err: err}
 	}
+	piece.whole = q.whole
 	return piece.execUncached(ctx)
 }
 
@@ -261,7 +269,7 @@ func (q *query) attempt(ctx context.Context, scans *scanOpener) (result *promql.
 	defer scans.close()
 	ctx, tie := withTieWarning(ctx)
 
-	root := q.plan(ctx)
+	root := plan.New(q.statement, scans.planOptions())
 	// vectorize rewrites the plan to read projections where it can; see projections.go.
 	if q.run == nil && !q.isCutBySeries() { // The shards of a split query and their merge must agree on the plan.
 		root = scans.vectorize(ctx, root)
@@ -274,6 +282,9 @@ func (q *query) attempt(ctx context.Context, scans *scanOpener) (result *promql.
 		result.Value, result.Warnings, result.Err = x.Run(ctx, q.isInstant())
 	}
 	scans.finishVectors(root, result)
+	if errors.Is(result.Err, exec.ErrOverlap) {
+		scans.hints.add(retryHint{kind: overlaps})
+	}
 	tie.addTo(&result.Warnings)
 
 	// Discard a result that mixes versions of the catalog, but only once, or a slow query might never finish.
@@ -316,6 +327,14 @@ func (q *query) newEnv(ctx context.Context, scans *scanOpener) exec.Env {
 		Workers:       runtime.GOMAXPROCS(0),
 		RowsPerWorker: rowsPerWorker,
 		MaxShared:     min(q.e.stores.cfg.MaxMemory, budget.FromContext(ctx).Limit()) / sharedDivisor,
+
+		HasReplicas: sync.OnceValues(scans.hasReplicas),
+		Identity:    q.e.identity,
+		Replanner:   plan.Replanner{Options: scans.planOptions(), Lookback: q.statement.LookbackDelta, Usages: scans.usages},
+		Nested:      scans.nested,
+	}
+	if scans.hints.has(overlaps, wholeQuery) {
+		env.Overlaps = exec.KeepOldest
 	}
 	if q.e.stores.cfg.tune != nil {
 		q.e.stores.cfg.tune(&env)

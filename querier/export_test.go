@@ -14,5 +14,14 @@ func (c *Config) Tune(workers int, maxShared int64) {
 	}
 }
 
+// RejectOverlaps makes duplicate series fail as in a tenant without HA replicas. It must follow Tune.
+func (c *Config) RejectOverlaps() {
+	tune := c.tune
+	c.tune = func(env *exec.Env) {
+		tune(env)
+		env.HasReplicas = func() (bool, error) { return false, nil }
+	}
+}
+
 // ConfigHash returns the hash that a piece must have for q to evaluate it.
 func (q *Querier) ConfigHash() uint64 { return q.engine.splitter.configHash }

@@ -150,6 +150,13 @@ type meteredSeries struct {
 	set *meteredSet
 }
 
+func (s meteredSeries) Labels() labels.Labels {
+	if s.set.meter.call.CarriesNames {
+		return exec.CarryName(s.Series.Labels())
+	}
+	return s.Series.Labels()
+}
+
 func (s meteredSeries) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
 	if err := s.start(); err != nil {
 		return samples.ErrIterator(err)

@@ -150,7 +150,10 @@ func (m *oracleMatrix) addLayout(name string, s *server) {
 	}
 	m.layouts = append(m.layouts, oracleLayout{name, map[string]*server{
 		"default": s,
-		"parts":   listen(func(c *querier.Config, _ *querier.Options) { c.Tune(3, 0) }),
+		"parts": listen(func(c *querier.Config, _ *querier.Options) {
+			c.Tune(3, 0)
+			c.RejectOverlaps()
+		}),
 		// With a limit of 300 bytes, most repeated subexpressions are too large to keep.
 		"remote": listen(remoteIngester(m.t, 0, func(c *querier.Config) { c.Tune(2, 300) })),
 		"split":  startSplitting(m.t, s, 1, nil)[0].server,
@@ -186,6 +189,14 @@ func (m *oracleMatrix) check(q oracleQuery) apiResponse {
 		got := s.execute(q)
 		if cutsQueries(mode) || m.projectsWindows {
 			got = withPositionsOf(want, got)
+		}
+		// The tenant has HA replicas, so only lasting duplicates fail. One mode ignores that, and must match exactly.
+		if mode != "parts" {
+			isOverlap := func(info string) bool { return strings.Contains(info, overlapInfo) }
+			if isDuplicateError(want) && (isDuplicateError(got) || slices.ContainsFunc(got.Infos, isOverlap)) {
+				continue
+			}
+			got.Infos = slices.DeleteFunc(got.Infos, isOverlap)
 		}
 		if diff := m.oracle.diff(m.t, q, want, got); diff != "" {
 			m.t.Errorf("%s, %s, VARVE_SEED=%d: %s\n%s", layout.name, mode, testSeed(m.t), q, diff)

@@ -31,6 +31,7 @@ func (q *query) newPiece() *split.Piece {
 	return &split.Piece{
 		Query: []byte(q.String()), Start: s.Start.UnixMilli(), End: s.End.UnixMilli(), Step: s.Interval.Milliseconds(),
 		LookbackDelta: s.LookbackDelta.Milliseconds(), StartTimestamps: q.parsed.StartTimestamps,
+		WholeFrom: q.whole.From, WholeTo: q.whole.To,
 	}
 }
 
@@ -152,6 +153,7 @@ func (e engine) evaluatePiece(ctx context.Context, p *split.Piece, expr parser.E
 	if err != nil {
 		return nil, series.Errorf(series.Internal, "prepare piece: %w", err) // The coordinator has accepted the query.
 	}
+	q.whole = block.TimeRange{From: p.GetWholeFrom(), To: p.GetWholeTo()}
 	var matrices []promql.Matrix
 	bySeries := len(p.GetNodes()) > 0
 	if bySeries {

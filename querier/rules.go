@@ -56,6 +56,7 @@ func (q *Querier) evaluate(ctx context.Context, query rules.Query) (promql.Matri
 	engine.wrap = query.Wrap
 	query.Wrap = nil
 	engine.sink = query.Sink
+	engine.identity = query.Identity
 	engine.cache = nil
 	engine.parser = promparser.Parser{Limiter: &promparser.Limiter{Reserve: memory.Reserve}}
 	if query.Internal {

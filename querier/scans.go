@@ -57,6 +57,7 @@ const (
 	unreadableProjection                 // The subject is the block's manifest.
 	needsStreams                         // The query must not be vectorized.
 	needsIngesters                       // The bucket has failed; see read.prefersBucket.
+	overlaps                             // The query has found duplicate series, and its tenant has HA replicas.
 )
 
 // maxHints is the number of hints after which a further corrupt block no longer causes another attempt.

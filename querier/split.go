@@ -61,8 +61,9 @@ func (s *splitter) split(ctx context.Context, q *query) (_ []split.Task, reason 
 	if s == nil {
 		return nil, ""
 	}
-	// Other queriers can reach neither foreign storage nor a sink in this process.
-	if q.stores != s.stores || q.e.wrap != nil || q.e.sink != nil {
+	// Other queriers can reach neither foreign storage nor a function in this process.
+	hasCallback := q.e.wrap != nil || q.e.sink != nil || q.e.identity != nil
+	if q.stores != s.stores || hasCallback {
 		return nil, ""
 	}
 	tenantID, err := tenant.FromContext(ctx)

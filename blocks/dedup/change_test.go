@@ -78,7 +78,7 @@ func TestSeriesBeginAndEndTogether(t *testing.T) {
 func TestBriefLivesHarmOnlyTheirOwnTime(t *testing.T) {
 	changes, counts := 0, map[string]int{}
 	for seed := range max(250, seeds()) {
-		p := deduptest.NewPairWithBriefLives(seed, pairStart, 4, 2)
+		p := deduptest.NewPairWithBriefLives(seed, pairStart, 4, 2, false)
 		changes += p.Changes
 		now := p.To + deduptest.Hour/4
 		for _, f := range flawsOf(t, p, now, p.To, [2]int64{now, now}) {

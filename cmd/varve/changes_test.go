@@ -2,6 +2,7 @@ package main
 
 import (
 	"fmt"
+	"math"
 	"net/http"
 	"net/url"
 	"testing"
@@ -16,15 +17,22 @@ import (
 
 // sendPair sends the series of a simulated HA pair as the constant metric name. Slots are teams, and labels are pods.
 func (s *simulation) sendPair(name string, p *deduptest.Pair) {
+	s.sendPairBetween(name, p, [2]int64{}, [2]int64{math.MaxInt64, math.MaxInt64})
+}
+
+// sendPairBetween is like sendPair for the samples of each replica in [from, to).
+func (s *simulation) sendPairBetween(name string, p *deduptest.Pair, from, to [2]int64) {
 	var req prompb.WriteRequest
 	for _, series := range p.Series {
 		for replica, samples := range series.Replicas {
 			ts := prompb.TimeSeries{Labels: prompb.FromLabels(labels.FromStrings("__name__", name,
 				"team", fmt.Sprint(series.Slot), "pod", fmt.Sprint(series.Label), "prometheus_replica", fmt.Sprint(replica)), nil)}
 			for _, x := range samples {
-				ts.Samples = append(ts.Samples, prompb.Sample{Timestamp: x.T, Value: x.Value(1)})
+				if from[replica] <= x.T && x.T < to[replica] {
+					ts.Samples = append(ts.Samples, prompb.Sample{Timestamp: x.T, Value: x.Value(1)})
+				}
 			}
-			if len(samples) > 0 {
+			if len(ts.Samples) > 0 {
 				req.Timeseries = append(req.Timeseries, ts)
 			}
 		}

@@ -307,17 +307,33 @@ func (x *expander) timelines(m promql.Matrix, steps Steps) (map[uint64]*timeline
 			line.matches = append(line.matches, match{step: int32(steps.Index(sample.T)), series: int32(k), index: int32(i)})
 		}
 	}
-	for _, line := range timelines {
-		slices.SortFunc(line.matches, func(a, b match) int { return int(a.step - b.step) })
-		for i := 1; i < len(line.matches); i++ {
-			if line.matches[i].step == line.matches[i-1].step {
-				return nil, duplicateError(line.labels)
-			}
-		}
+	if err := sortMatches(m, timelines); err != nil {
+		return nil, err
 	}
 	// Fail if a template's query is worth a retry. Its error message would otherwise become a label value, which would
 	// make a new alert and resolve the old one.
 	return timelines, x.queryErr
+}
+
+// sortMatches sorts the matches of each timeline. It fails if two of them have the same step.
+func sortMatches(m promql.Matrix, timelines map[uint64]*timeline) error {
+	var conflict labels.Labels
+	alertOf := map[uint64]uint64{} // From the hash of each series that collides to that of its alert.
+	for hash, line := range timelines {
+		slices.SortFunc(line.matches, func(a, b match) int { return int(a.step - b.step) })
+		for i := 1; i < len(line.matches); i++ {
+			if a, b := line.matches[i-1], line.matches[i]; a.step == b.step {
+				conflict = line.labels
+				alertOf[m[a.series].Metric.Hash()] = hash
+				alertOf[m[b.series].Metric.Hash()] = hash
+			}
+		}
+	}
+	if len(alertOf) == 0 {
+		return nil
+	}
+	identity := func(ls labels.Labels) uint64 { return cmp.Or(alertOf[ls.Hash()], ls.Hash()) }
+	return &duplicateError{labels: conflict, identity: identity}
 }
 
 // timelineOf returns the timeline of a sample's alert, and adds it if it is new.

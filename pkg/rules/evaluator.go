@@ -3,6 +3,7 @@ package rules
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"net/url"
 	"slices"
@@ -201,6 +202,11 @@ func (e *Evaluator) evalState(ctx context.Context, i int, steps Steps, result re
 	if s.Err == nil {
 		s.Err = e.evalRule(ctx, s, steps, result)
 	}
+	if duplicate, ok := errors.AsType[*duplicateError](s.Err); ok {
+		s.Err = e.evalRule(ctx, s, steps, func(ctx context.Context, s *State, steps Steps) (promql.Matrix, error) {
+			return e.resultWithIdentity(ctx, s, steps, duplicate.identity)
+		})
+	}
 	s.Duration = time.Since(start)
 }
 
@@ -275,8 +281,15 @@ func (e *Evaluator) queryFor(r *Rule) QueryFunc {
 
 // result is the resultFunc that evaluates a rule's expression.
 func (e *Evaluator) result(ctx context.Context, s *State, steps Steps) (promql.Matrix, error) {
+	return e.resultWithIdentity(ctx, s, steps, nil)
+}
+
+// resultWithIdentity is result with a Query.Identity, which may be nil.
+func (e *Evaluator) resultWithIdentity(
+	ctx context.Context, s *State, steps Steps, identity func(labels.Labels) uint64,
+) (promql.Matrix, error) {
 	r := s.Rule
-	m, err := e.queryFor(r)(ctx, Query{Expr: r.Text(), Steps: steps, Lookback: r.Lookback})
+	m, err := e.queryFor(r)(ctx, Query{Expr: r.Text(), Steps: steps, Lookback: r.Lookback, Identity: identity})
 	if err != nil {
 		return nil, err
 	}
@@ -338,20 +351,33 @@ func (e *Evaluator) admitSeries(s *State, m promql.Matrix) (promql.Matrix, error
 func relabel(m promql.Matrix, r *Rule) (promql.Matrix, error) {
 	var b labels.Builder // NewBuilder would allocate a symbol table.
 	for i := range m {
-		b.Reset(m[i].Metric)
-		b.Set(model.MetricNameLabel, r.Name)
-		r.Labels.Range(func(l labels.Label) { b.Set(l.Name, l.Value) })
-		m[i].Metric = b.Labels()
+		m[i].Metric = r.recordedLabels(&b, m[i].Metric)
 	}
 	m, conflict := merge(m)
 	if !conflict.IsEmpty() {
-		return nil, duplicateError(conflict)
+		identity := func(ls labels.Labels) uint64 { return r.recordedLabels(&labels.Builder{}, ls).Hash() }
+		return nil, &duplicateError{labels: conflict, identity: identity}
 	}
 	return m, nil
 }
 
-func duplicateError(ls labels.Labels) error {
-	return fmt.Errorf("result has several series with the labels %s after applying the rule's labels", ls)
+// recordedLabels returns the labels under which a series of the rule's expression is recorded.
+func (r *Rule) recordedLabels(b *labels.Builder, ls labels.Labels) labels.Labels {
+	b.Reset(ls)
+	b.Set(model.MetricNameLabel, r.Name)
+	r.Labels.Range(func(l labels.Label) { b.Set(l.Name, l.Value) })
+	return b.Labels()
+}
+
+// duplicateError reports that a rule gives several series the same labels. They may only overlap briefly because of HA
+// deduplication, so the rule is evaluated once more, with identity as its Query.Identity.
+type duplicateError struct {
+	labels   labels.Labels
+	identity func(labels.Labels) uint64
+}
+
+func (e *duplicateError) Error() string {
+	return fmt.Sprintf("result has several series with the labels %s after applying the rule's labels", e.labels)
 }
 
 // store adds stale markers to a rule's result and appends it.

@@ -62,6 +62,9 @@ type Query struct {
 	Sink Sink
 	// Wrap, if set, returns the storage to query in place of the given one.
 	Wrap func(storage.Queryable) storage.Queryable
+	// Identity, if set, returns the same key for series of the result that the caller will give the same labels. A
+	// QueryFunc may then omit one that briefly overlaps another because of HA deduplication. Calls can be concurrent.
+	Identity func(labels.Labels) uint64
 }
 
 // LabelReader reads a label set.

@@ -29,6 +29,9 @@ type Piece struct {
 	Start  int64                  `protobuf:"varint,3,opt,name=start,proto3" json:"start,omitempty"`
 	End    int64                  `protobuf:"varint,4,opt,name=end,proto3" json:"end,omitempty"`
 	Step   int64                  `protobuf:"varint,5,opt,name=step,proto3" json:"step,omitempty"` // 0 for an instant query.
+	// The time range that the whole query reads. HA replicas anywhere in it make brief overlaps tolerable.
+	WholeFrom int64 `protobuf:"varint,22,opt,name=whole_from,json=wholeFrom,proto3" json:"whole_from,omitempty"`
+	WholeTo   int64 `protobuf:"varint,23,opt,name=whole_to,json=wholeTo,proto3" json:"whole_to,omitempty"`
 	// A piece that is cut by series evaluates some nodes of the plan on an encoding.Shard. The nodes are indexes into the
 	// result of plan.FindShardable.
 	Nodes           []uint32 `protobuf:"varint,6,rep,packed,name=nodes,proto3" json:"nodes,omitempty"`
@@ -113,6 +116,20 @@ func (x *Piece) GetEnd() int64 {
 func (x *Piece) GetStep() int64 {
 	if x != nil {
 		return x.Step
+	}
+	return 0
+}
+
+func (x *Piece) GetWholeFrom() int64 {
+	if x != nil {
+		return x.WholeFrom
+	}
+	return 0
+}
+
+func (x *Piece) GetWholeTo() int64 {
+	if x != nil {
+		return x.WholeTo
 	}
 	return 0
 }
@@ -675,13 +692,16 @@ var File_querier_proto protoreflect.FileDescriptor
 
 const file_querier_proto_rawDesc = "" +
 	"\n" +
-	"\rquerier.proto\x12\x10varve.querier.v1\"\x9e\x05\n" +
+	"\rquerier.proto\x12\x10varve.querier.v1\"\xd8\x05\n" +
 	"\x05Piece\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x14\n" +
 	"\x05query\x18\x02 \x01(\fR\x05query\x12\x14\n" +
 	"\x05start\x18\x03 \x01(\x03R\x05start\x12\x10\n" +
 	"\x03end\x18\x04 \x01(\x03R\x03end\x12\x12\n" +
-	"\x04step\x18\x05 \x01(\x03R\x04step\x12\x14\n" +
+	"\x04step\x18\x05 \x01(\x03R\x04step\x12\x1d\n" +
+	"\n" +
+	"whole_from\x18\x16 \x01(\x03R\twholeFrom\x12\x19\n" +
+	"\bwhole_to\x18\x17 \x01(\x03R\awholeTo\x12\x14\n" +
 	"\x05nodes\x18\x06 \x03(\rR\x05nodes\x12\x1f\n" +
 	"\vshard_index\x18\a \x01(\rR\n" +
 	"shardIndex\x12\x1f\n" +

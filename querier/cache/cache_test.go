@@ -153,8 +153,9 @@ func TestOnlyChangedStepsAreEvaluated(t *testing.T) {
 	require.Zero(t, f.run(`gauge`, 100, 500))
 	f.log.Record(200*60_000, 200*60_000)
 	// The hour is the minutes 180 to 239. A step depends on 5m of samples on either side for aliases, plus the lookback
-	// delta of 5m before it and the 12m that HA deduplication reads after it. That affects the steps 163 to 249.
-	require.Equal(t, 87, f.run(`gauge`, 0, 600), "want the hour and a margin on each side")
+	// delta of 5m and the history of overlaps of 5m5s before it, and the 12m that HA deduplication reads after it. That
+	// affects the steps 163 to 255.
+	require.Equal(t, 93, f.run(`gauge`, 0, 600), "want the hour and a margin on each side")
 	require.Equal(t, 1, f.run(`gauge`, 1, 601))
 
 	f.versionsErr = errors.New("unreachable")

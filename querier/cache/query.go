@@ -145,10 +145,10 @@ func (q *query) overlap() int64 {
 	return 0
 }
 
-// reads returns the range of timestamps on which the step at t depends. Until the last hour of that range has settled,
-// HA deduplication also depends on the current time.
+// reads returns the range of timestamps on which the step at t depends, including those that decide an overlap of
+// series. Until the last hour of that range has settled, HA deduplication also depends on the current time.
 func (q *query) reads(t int64) (mint, maxt int64, settled bool) {
-	mint, maxt = alias.ReadRange(t-q.overlap()+q.reach.MinOffset, t+q.reach.MaxOffset)
+	mint, maxt = alias.ReadRange(t-max(q.overlap(), plan.HistoryReach)+q.reach.MinOffset, t+q.reach.MaxOffset)
 	mint, maxt = dedup.ReadRange(mint, maxt, q.now)
 	isOpenEnded := maxt >= math.MaxInt64-1 // dedup.ReadRange has no end if the last hour has not settled.
 	return mint, maxt, !isOpenEnded

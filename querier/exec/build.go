@@ -182,7 +182,7 @@ func (n *node) buildInputs() (inputs []value, err error) {
 				return nil, err
 			}
 		}
-		if inputs[i], err = n.x.nodes[input].build(); err != nil {
+		if inputs[i], err = n.buildInput(i); err != nil {
 			return nil, err
 		}
 	}
@@ -230,6 +230,8 @@ func (n *node) operator(in []value) (value, error) {
 		return n.vectorized(in)
 	case plan.OpSlice:
 		return n.slice(in[0])
+	case plan.OpDropName:
+		return value{Stream: n.dropMetadata(in[0].Stream)}, nil
 	case plan.OpFallback:
 		return value{}, needsEngineError{reason: n.Reason}
 	}
@@ -288,7 +290,7 @@ func (n *node) scan(params []value) (value, error) {
 		}
 		return n.leaf.Read(n.x.ctx, from, to, keep)
 	}}
-	if !n.Scan.Traits().KeepsName {
+	if !n.Scan.Traits().KeepsName && !n.KeepsName {
 		out = n.dropMetadata(out)
 	}
 	return value{Stream: out}, nil

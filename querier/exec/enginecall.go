@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 	promvalue "github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/promql"
@@ -13,6 +14,7 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 
+	"github.com/varvedb/varve/pkg/promparser"
 	"github.com/varvedb/varve/querier/plan"
 )
 
@@ -31,13 +33,35 @@ type EngineCall struct {
 	MaxSeriesSamples int64
 	// ReserveSeries, if set, must be called before the engine reads a series from storage.
 	ReserveSeries func(labels.Labels) error
+	// CarriesNames is set if each series from storage must be passed through CarryName.
+	CarriesNames bool
+}
+
+// carriedName is the label in which a metric name passes through a function that drops it; see plan.Node.KeepsName.
+const carriedName = "__carried_name__"
+
+// CarryName copies the metric name to a label that the engine keeps.
+func CarryName(ls labels.Labels) labels.Labels {
+	return labels.NewBuilder(ls).Set(carriedName, ls.Get(model.MetricNameLabel)).Labels()
+}
+
+// restoreNames undoes CarryName.
+func (t *table) restoreNames() {
+	for _, chunk := range slices.Concat(t.parts...) {
+		for i := range chunk {
+			ls := &chunk[i].Labels
+			ls.Name = ls.Get(carriedName)
+			*ls = ls.With([]labels.Label{{Name: carriedName}})
+		}
+	}
 }
 
 // engineCall returns the call that evaluates n on the results of its inputs, which it takes over.
 func (n *node) engineCall(inputs []promql.Matrix, reason string) EngineCall {
-	call := EngineCall{Expr: n.Expr, Steps: n.Steps, Reason: reason, ReadsStorage: n.EngineReadsStorage()}
+	call := EngineCall{Steps: n.Steps, Reason: reason, ReadsStorage: n.EngineReadsStorage(), CarriesNames: n.KeepsName}
 	call.MaxSeriesSamples = n.maxSeriesSamples()
 	if len(inputs) == 0 {
+		call.Expr = promparser.Copy(n.Expr) // The engine modifies it.
 		return call
 	}
 	if n.IsInfo() {
@@ -45,6 +69,9 @@ func (n *node) engineCall(inputs []promql.Matrix, reason string) EngineCall {
 	}
 	operands := make([]parser.Expr, len(inputs))
 	for i, input := range inputs {
+		for k := 0; n.KeepsName && k < len(input); k++ {
+			input[k].Metric = CarryName(input[k].Metric)
+		}
 		call.InputSamples += int64(input.TotalSamples())
 		operands[i] = precomputed(input, n.Inputs[i].Steps, n.InfoTime)
 		if n.Inputs[i].Expr.Type() == parser.ValueTypeScalar {

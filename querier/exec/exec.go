@@ -28,6 +28,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/promql/parser"
 	"github.com/prometheus/prometheus/util/annotations"
@@ -69,6 +70,16 @@ type Env struct {
 	Sink rules.Sink
 	// Analyze collects the statistics for Observe.
 	Analyze bool
+
+	// Overlaps says what becomes of duplicate series; see overlap.go, which alone uses the remaining fields.
+	Overlaps Overlaps
+	// HasReplicas reports whether the query reads a tenant that has HA replicas in its range.
+	HasReplicas func() (bool, error)
+	// Identity, if set, gives two series of the result the same key if they may not share a step.
+	Identity  func(labels.Labels) uint64
+	Replanner plan.Replanner
+	// Nested calls f with the environment of a further execution, and then releases what that has opened or reserved.
+	Nested func(ctx context.Context, f func(context.Context, Env) error) error
 }
 
 // Execution is one run of a plan.
@@ -107,6 +118,8 @@ type node struct {
 	sizeKnown  bool                             // size has computed the next two fields
 	scanSize   int64
 	aggregated bool
+
+	contests map[int]map[uint64]*contest // by input and key; see overlap.go
 
 	mu        sync.Mutex // guards annos
 	annos     annotations.Annotations
@@ -172,6 +185,9 @@ func (x *Execution) run(ctx context.Context, evaluate func() error) (annotations
 		}
 		return evaluate()
 	})
+	if isDuplicate(err) {
+		err = cmp.Or(x.checkOverlap(), err)
+	}
 
 	var annos annotations.Annotations
 	for _, pn := range byLastUse(x.root) { // A later annotation replaces an equal one, as in Prometheus.

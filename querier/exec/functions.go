@@ -128,7 +128,7 @@ func (n *node) subquery(inputs []value) (_ value, err error) {
 			return err
 		}
 	})
-	if !n.Window.Traits().KeepsName {
+	if !n.Window.Traits().KeepsName && !n.KeepsName {
 		out = n.dropMetadata(out)
 	}
 	return value{Stream: out}, nil

@@ -45,6 +45,17 @@ func keptOneToOne(m *parser.VectorMatching) grouping {
 
 func (g grouping) keeps(name string) bool { return slices.Contains(g.names, name) != g.without }
 
+// intersect returns the grouping that selects the labels which both g and o do.
+func (g grouping) intersect(o grouping) grouping {
+	switch {
+	case !g.without:
+		return grouping{names: keptLabels(g.names, o)}
+	case !o.without:
+		return grouping{names: keptLabels(o.names, g)}
+	}
+	return grouping{names: source.Union(g.names, o.names), without: true}
+}
+
 // schema describes the groups of a stream, in the order of sortedGroups and with their keys as IDs.
 func (g grouping) schema(in stream.Schema) stream.Schema {
 	out := stream.Schema{Has: func(name string) bool { return g.keeps(name) && in.Has(name) }, MaxRank: in.MaxRank}

@@ -72,6 +72,9 @@ func (n *node) hashJoin(e *parser.BinaryExpr, many, one stream.Stream) (out stre
 		return out, err
 	}
 	if len(j.duplicates) > 0 {
+		if err := n.x.checkOverlap(); err != nil { // This spares reading the "many" side in vain.
+			return out, err
+		}
 		if many, err = j.rejectDuplicates(many); err != nil {
 			return out, err
 		}

@@ -61,41 +61,6 @@ func stripMetadata(in stream.Stream) stream.Stream {
 	return out
 }
 
-// span is the range of steps [from, to).
-type span struct{ from, to int }
-
-const spanBytes = 16
-
-// appendSpans appends the runs of consecutive steps at which s has samples. It extends none of the existing spans.
-func appendSpans(spans []span, s *stream.Series) []span {
-	start := len(spans)
-	add := func(step int) {
-		if last := len(spans) - 1; last >= start && spans[last].to == step {
-			spans[last].to++
-		} else {
-			spans = append(spans, span{from: step, to: step + 1})
-		}
-	}
-	for _, p := range s.Points {
-		add(p.Step)
-	}
-	for _, p := range s.Histograms {
-		add(p.Step)
-	}
-	return spans
-}
-
-// anyOverlap reports whether two spans share a step. It sorts the spans.
-func anyOverlap(spans []span) bool {
-	slices.SortFunc(spans, func(a, b span) int { return a.from - b.from })
-	for i := 1; i < len(spans); i++ {
-		if spans[i].from < spans[i-1].to {
-			return true
-		}
-	}
-	return false
-}
-
 // requireUnique returns a stream that fails with errDuplicate if two series have the same labels at the same step.
 // Series with equal labels but no common step pass through unmerged, so none has to be held back. The stream is
 // therefore marked as Fragmented, and loses its IDScheme, which promises one ID per label set; see stream.Schema.
@@ -111,7 +76,7 @@ func (n *node) requireUnique(in stream.Stream, errDuplicate error) stream.Stream
 			defer mu.Unlock()
 			earlier := seen[key]
 			spans := appendSpans(earlier, s)
-			if len(earlier) > 0 && anyOverlap(spans) {
+			if len(earlier) > 0 && len(sharedSteps(spans)) > 0 {
 				return errDuplicate
 			}
 			seen[key] = spans
@@ -162,6 +127,20 @@ func newLabelFunc(call *parser.Call) (f labelFunc, valid bool) {
 	return f, valid && err == nil
 }
 
+// input returns the argument of compute for a series. values is a buffer with an element for each source.
+func (f *labelFunc) input(ls *stream.Labels, values []string) string {
+	for i, name := range f.sources {
+		values[i] = ls.Get(name)
+	}
+	return strings.Join(values, f.separator)
+}
+
+// mayDiffer reports whether the series of a stream may differ in a label. Without MixedMetadata, all have the same
+// name, type and unit.
+func mayDiffer(in stream.Schema, name string) bool {
+	return in.Has(name) && (in.MixedMetadata || !schema.IsMetadataLabel(name))
+}
+
 // relabel evaluates label_replace and label_join.
 func (n *node) relabel(in stream.Stream) (value, error) {
 	f, valid := newLabelFunc(n.Expr.(*parser.Call))
@@ -174,10 +153,7 @@ func (n *node) relabel(in stream.Stream) (value, error) {
 		cache := map[string][]labels.Label{}
 		m := &meter{n: n}
 		return func(s *stream.Series) error {
-			for i, name := range f.sources {
-				values[i] = s.Labels.Get(name)
-			}
-			input := strings.Join(values, f.separator)
+			input := f.input(&s.Labels, values)
 			edits, ok := cache[input]
 			if !ok {
 				if output, changed := f.compute(input); changed {
@@ -200,9 +176,7 @@ func (n *node) relabel(in stream.Stream) (value, error) {
 	if target != model.MetricNameLabel {
 		out.IDScheme = ""
 	}
-	// Series can become equal only if they differed in the target label.
-	// Without MixedMetadata, all have the same name, type and unit.
-	if in.Has(target) && (in.MixedMetadata || !schema.IsMetadataLabel(target)) {
+	if mayDiffer(in.Schema, target) { // Only then can series become equal.
 		out = n.requireUnique(out, errSameLabels)
 	}
 	return value{Stream: out}, nil

@@ -55,7 +55,7 @@ func (n *node) evaluate() (parser.Value, error) {
 		}
 	}
 
-	v, err := source.build()
+	v, err := n.buildResult(source)
 	if err != nil {
 		return nil, err
 	}
@@ -387,7 +387,10 @@ func (n *node) fallback(inputs []value, reason string) (value, error) {
 		result.Value = dropOmittedSteps(matrix, n.Steps)
 	}
 	t, err := n.fromEngine(result.Value)
-	// Always keep the result, because the engine modifies the expression and cannot evaluate it again.
+	if n.KeepsName {
+		t.restoreNames()
+	}
+	// The result is in memory anyway, so a second use need not evaluate it again.
 	n.result = func() value { return value{Stream: t.stream()} }
 	if ordered {
 		t.rankByPosition()

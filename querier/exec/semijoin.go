@@ -25,7 +25,7 @@ func (n *node) buildJoinInputs(e *parser.BinaryExpr) ([]value, error) {
 	small, mayReduce := smallOperand(e.Op, operands[0], operands[1])
 	large := 1 - small
 	var err error
-	if values[small], err = operands[small].build(); err != nil {
+	if values[small], err = n.buildInput(small); err != nil {
 		return nil, err
 	}
 	if mayReduce && !values[small].Histograms {
@@ -34,7 +34,7 @@ func (n *node) buildJoinInputs(e *parser.BinaryExpr) ([]value, error) {
 			return nil, err
 		}
 	}
-	values[large], err = operands[large].build()
+	values[large], err = n.buildInput(large)
 	return values, err
 }
 

@@ -173,20 +173,22 @@ func (s *Set) Found() (found Needs) {
 	})
 	// mayHaveLabel needs only the summary, and usually spares asking the sources with HasLabel.
 	found.LabelAliases = s.hasDCGM() && s.Spellings.Merges(s.mayHaveLabel) && s.Spellings.Merges(s.HasLabel)
-	found.HAReplicas = s.HAReplicas
-	if found.HAReplicas || s.LabelsOnly || len(s.in.Merged) == 0 {
-		return found
-	}
+	found.HAReplicas = s.HAReplicas || (!s.LabelsOnly && s.MergesReplicas())
+	return found
+}
 
-	// Only the merged ranges can need deduplication, and only if their sources have more than one HA replica.
+// MergesReplicas reports whether the merged ranges, which alone can need deduplication, have several HA replicas.
+func (s *Set) MergesReplicas() bool {
+	if len(s.in.Merged) == 0 {
+		return false
+	}
 	var distinct []string
 	for _, sel := range s.in.selections() {
 		if sel != s.in.Compacted {
 			distinct = source.Union(distinct, sel.HAReplicas())
 		}
 	}
-	found.HAReplicas = len(distinct) > 1
-	return found
+	return len(distinct) > 1
 }
 
 // hasDCGM reports whether any metric is from NVIDIA's dcgm-exporter. Only their labels have aliases.

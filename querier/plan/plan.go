@@ -50,6 +50,8 @@ const (
 	OpVectorized Op = "vectorized"
 	OpInput      Op = "input" // within Node.Vectorized, the input of the OpVectorized node with the index Node.Input
 	OpSlice      Op = "slice" // a run of the steps of its input
+	// OpDropName drops the metric name for its input, which has the same Expr; see separateNames.
+	OpDropName Op = "drop_name"
 	// OpFallback is evaluated by Prometheus' engine, for Node.Reason. The engine gets only this node and the results
 	// of its inputs, because nothing could limit its memory between the operations of a tree.
 	OpFallback Op = "fallback"
@@ -90,6 +92,7 @@ type Node struct {
 	Vectorized *Vectorized // OpVectorized
 	Input      int         // OpInput
 	Note       string      // for the explanation
+	KeepsName  bool        // the input of an OpDropName
 	// Shared is set if the node is the input of more than one node, or more than once of the same node.
 	Shared bool
 }
@@ -103,6 +106,8 @@ type Options struct {
 	LabelAliases bool
 	// StartTimestamps indicates that counter functions use start timestamps.
 	StartTimestamps bool
+	// SeparatesNames lets the executor see series before a range function drops their names; see separateNames.
+	SeparatesNames bool
 }
 
 // planner holds the state of New.
@@ -113,20 +118,27 @@ type planner struct {
 }
 
 // New returns the plan for a statement that promql.PreprocessExpr has prepared. The plan has its own copy of the syntax
-// tree, because executing it modifies the nodes that Prometheus' engine evaluates.
+// tree.
 func New(s *parser.EvalStmt, o Options) *Node {
 	expr := promparser.Copy(s.Expr)
 	p := planner{Options: o, lookback: s.LookbackDelta.Milliseconds(), usages: FindUsages(expr, o)}
 	// Truncate as the engine does, including the overflow for extreme timestamps.
 	steps := Steps{Start: s.Start.UnixNano() / 1e6, End: s.End.UnixNano() / 1e6, Step: max(1, s.Interval.Milliseconds())}
-	root := p.lower(expr, steps)
+	root := shareSubexpressions(p.optimize(p.lower(expr, steps)))
+	markUsedLabels(root)
+	return root
+}
+
+// optimize applies the passes that keep a plan a tree.
+func (p planner) optimize(root *Node) *Node {
 	for _, pass := range []func(*Node) *Node{
 		foldConstants, p.pushDownRangeFunctions, pushDownThresholds, classifyCalls, markFallbacks,
 	} {
 		root = rewrite(root, pass)
 	}
-	root = shareSubexpressions(root)
-	markUsedLabels(root)
+	if p.SeparatesNames {
+		root = rewrite(root, separateNames)
+	}
 	return root
 }
 
@@ -260,8 +272,12 @@ func (n *Node) FallbackBounds(lookback time.Duration) (mint, maxt int64) {
 // evaluate this one node.
 func (n *Node) WithInputs(inputs []parser.Expr) parser.Expr {
 	expr := shallowCopy(n.Expr)
-	isSelector := func(operand *parser.Expr) bool { return *operand == n.Selector }
-	for i, operand := range slices.DeleteFunc(operands(expr), isSelector) {
+	replaced := operands(expr)
+	if i := slices.IndexFunc(replaced, func(operand *parser.Expr) bool { return *operand == n.Selector }); i >= 0 {
+		*replaced[i] = promparser.Copy(n.Selector) // The engine modifies it.
+		replaced = slices.Delete(replaced, i, i+1)
+	}
+	for i, operand := range replaced {
 		if _, ok := (*operand).(*parser.SubqueryExpr); ok {
 			// The input is only the body of the subquery, so the range and the step around it must stay.
 			*operand = shallowCopy(*operand)

@@ -119,7 +119,7 @@ func mayBeConstant(n *Node) bool {
 func keepsShard(n *Node) bool {
 	keeps := func(dropped ...string) bool { return !slices.ContainsFunc(dropped, encoding.IsShardLabel) }
 	switch n.Op {
-	case OpMap, OpNegate, OpHistogramQuantile:
+	case OpMap, OpNegate, OpHistogramQuantile, OpDropName:
 		return true
 	case OpSubquery:
 		// Func is empty if the subquery is the whole query.

@@ -69,10 +69,10 @@ func NewPair(seed uint64, from int64, hours, slots int, faulty bool) *Pair {
 	return simulate(seed, from, hours, slots, faulty, (*Pair).newLives)
 }
 
-// NewPairWithBriefLives is like NewPair without faults, but each change passes through a label that lasts for less than
-// an interval, as that of a pod does while it gets its address.
-func NewPairWithBriefLives(seed uint64, from int64, hours, slots int) *Pair {
-	return simulate(seed, from, hours, slots, false, func(p *Pair, rng *rand.Rand) []life {
+// NewPairWithBriefLives is like NewPair, but each change passes through a label that lasts for less than an interval,
+// as that of a pod does while it gets its address.
+func NewPairWithBriefLives(seed uint64, from int64, hours, slots int, faulty bool) *Pair {
+	return simulate(seed, from, hours, slots, faulty, func(p *Pair, rng *rand.Rand) []life {
 		lives := []life{{from: math.MinInt64}}
 		for t := p.From + 4*p.Interval; t < p.To; t += 4*p.Interval + int64(rng.ExpFloat64()*Hour/10) {
 			lives = append(lives, life{t, len(lives)}, life{t + 1 + rng.Int64N(p.Interval-1), len(lives) + 1})
