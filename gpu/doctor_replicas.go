@@ -76,12 +76,7 @@ func (d *doctor) findPairs(readers []source.Reader, configured []string) (pairs 
 
 // replicaFlag returns the flag that sets some replica labels. Senders choose the names, and operators paste the flag.
 func replicaFlag(names []string) string {
-	list := strings.Join(names, ",")
-	needsQuotes := func(name string) bool { return !model.LegacyValidation.IsValidLabelName(name) }
-	if slices.ContainsFunc(names, needsQuotes) {
-		list = "'" + strings.ReplaceAll(list, "'", `'\''`) + "'"
-	}
-	return "--deduplication.replica-label=" + list
+	return cliutil.Command("--deduplication.replica-label=" + strings.Join(names, ","))
 }
 
 // scrapesByGPU returns the recent scrape times of some GPUs that have several series. It groups the series by all

@@ -217,8 +217,8 @@ func (r *restorer) finish(ctx context.Context, rec Record, sel Selection) error 
 		return fmt.Errorf("%s could not be restored", cliutil.Plural(r.refused, "day"))
 	case slices.ContainsFunc(r.changes, func(c Change) bool { return c.Action == ActionLost }):
 		return series.Errorf(series.Corrupt, `the backup is damaged, and lacks the data that is listed as %q; restore `+
-			`that from another backup, or accept the loss with "varve bucket rebuild --tenant=%s --confirm"`,
-			ActionLost, r.tenant)
+			`that from another backup, or accept the loss with "%s"`,
+			ActionLost, cliutil.Command("varve", "bucket", "rebuild", "--tenant="+r.tenant, "--confirm"))
 	case r.DryRun:
 		return nil
 	}

@@ -47,9 +47,10 @@ func (im *importer) printSenders(ctx context.Context) error {
 	isConfigured := func(name string) bool { return slices.Contains(im.ReplicaLabels, name) }
 	if names := slices.DeleteFunc(likelyReplicaLabels(senders), isConfigured); len(names) > 0 {
 		im.printf("warning: %s may identify HA replicas, whose series would count twice. If so, set "+
-			"--deduplication.replica-label=%s for the server and the import. "+
+			"%s for the server and the import. "+
 			"Downsampled blocks cannot be deduplicated after their import.",
-			strings.Join(names, " and "), strings.Join(source.Union(im.ReplicaLabels, names), ","))
+			strings.Join(names, " and "),
+			cliutil.Command("--deduplication.replica-label="+strings.Join(source.Union(im.ReplicaLabels, names), ",")))
 	}
 
 	planned := slices.DeleteFunc(slices.Clone(im.plan.usable), func(b *sourceBlock) bool {

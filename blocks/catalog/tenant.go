@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strconv"
 	"time"
 
 	"github.com/oklog/ulid/v2"
@@ -12,6 +13,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -81,8 +83,8 @@ func (v *Version) CheckOpen(tenant string) error {
 	op := v.TenantDeletion()
 	switch op.State {
 	case block.TombstonePending:
-		return series.Errorf(series.Invalid,
-			`tenant %s %w; "varve bucket undo --tenant=%s %d" brings it back`, tenant, ErrDeleted, tenant, op.ID)
+		undo := cliutil.Command("varve", "bucket", "undo", "--tenant="+tenant, strconv.FormatInt(op.ID, 10))
+		return series.Errorf(series.Invalid, `tenant %s %w; "%s" brings it back`, tenant, ErrDeleted, undo)
 	case block.TombstoneFinal:
 		return series.Errorf(series.Invalid,
 			"tenant %s %w; its name can be used again once %s has completed", tenant, ErrDeleted, op)

@@ -141,7 +141,7 @@ The history is complete (after %.0f s). Now you can also find out:
   What does the team robotics owe for last month?
   Which team overspends its budget?
 
-Open Capacity, or run: %s capacity --range=last-week --url=%s
+Open Capacity, or run: %s
 `
 
 // writeRecent writes the hours with the current incidents. If that was slow, it adds the samples since, because Varve
@@ -263,7 +263,8 @@ func (d *demoRun) writeHistory(ctx context.Context) error {
 	if _, err := late.Add(ctx, d.bucket, demoTenant, late.Entries{Samples: []late.Samples{samples}}); err != nil {
 		return err
 	}
-	fmt.Fprintf(d.out, demoComplete, time.Since(d.Start).Seconds(), d.varve, d.url)
+	fmt.Fprintf(d.out, demoComplete, time.Since(d.Start).Seconds(),
+		cliutil.Command(d.varve, "capacity", "--range=last-week", "--url="+d.url))
 	return nil
 }
 

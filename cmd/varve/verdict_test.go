@@ -69,7 +69,7 @@ func TestVerdictsChangeBills(t *testing.T) {
 
 	decide(70, 90, declareFailure)
 	s.requireBill(month(0), bill{"a": 40})
-	require.Regexp(t, `^\S+  verdict 1 by anonymous  failure +--cluster="east" --namespace="a" --workload="train" `+
+	require.Regexp(t, `^\S+  verdict 1 by anonymous  failure +--cluster=east --namespace=a --workload=train `+
 		`--start=\S+T01:10:00Z --end=\S+T01:30:00Z  storage\n$`, s.verdicts())
 
 	causes, err := s.client("capacity", "--range="+month(0), "--table=causes")
@@ -319,8 +319,8 @@ func TestInvalidVerdicts(t *testing.T) {
 		{"unknown node", valid + "--node=m", `the ledger has no "m"`},
 		{"other cluster", valid + "--cluster=west", `the ledger has no "n"`},
 		{"other time", valid + "--start=-9d --end=-8d", `the ledger has no "n"`},
-		{"ambiguous cluster", declareFailure + " --namespace=a", `--cluster="" --namespace="a"`},
-		{"ambiguous namespace", declareFailure + " --cluster=east", `--cluster="east" --namespace="b"`},
+		{"ambiguous cluster", declareFailure + " --namespace=a", `--cluster='' --namespace=a`},
+		{"ambiguous namespace", declareFailure + " --cluster=east", `--cluster=east --namespace=b`},
 		{"future", valid + "--end=+1h", "in the future"},
 		{"reversed range", valid + "--start=now", "before end"},
 		{"mistyped year", valid + "--start=-1y", "longer than 92 days"},
@@ -345,7 +345,7 @@ func TestInvalidVerdicts(t *testing.T) {
 		_, err := s.decide(from, to, flags)
 		require.NoError(t, err, flags)
 	}
-	require.Regexp(t, `^.* by admin .*\n.* withdrawal 3 .*\n.* --cluster="" --node="n" .*\n$`, s.verdicts())
+	require.Regexp(t, `^.* by admin .*\n.* withdrawal 3 .*\n.* --cluster='' --node=n .*\n$`, s.verdicts())
 }
 
 func TestVerdictsThatCannotBeRecomputed(t *testing.T) {

@@ -12,6 +12,7 @@ import (
 	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/gpu/failure"
 	"github.com/varvedb/varve/gpu/ledger"
+	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -64,8 +65,8 @@ func (r *Request) checkFailureIDs(rd *tally.Reader) error {
 	}
 	return series.Errorf(series.Invalid, "the ledger has failures in an unsupported format; choose a later range, or "+
 		"recompute this one. That bills those whole days by today's rules, and needs their raw samples and a server with "+
-		"--web.enable-admin-api. Run on one line: varve rules backfill --gpu --replace --start=%s --end=%s --tenant=%s",
-		r.Start.Format(time.RFC3339), r.End.Format(time.RFC3339), r.Tenant)
+		"--web.enable-admin-api. Run on one line: %s",
+		cliutil.ModelBackfill(r.Tenant, r.Start.Format(time.RFC3339), r.End.Format(time.RFC3339)))
 }
 
 // minNotedExporterOnly is the share of a cluster's GPU time without a scheduler from which a report calls the cluster's

@@ -2,7 +2,6 @@ package verdict
 
 import (
 	"context"
-	"fmt"
 	"slices"
 
 	"github.com/varvedb/varve/blocks/block"
@@ -61,6 +60,5 @@ func (v Verdict) NeededBackfill(tenant string, replaced []block.StoredTombstone)
 		return ""
 	}
 	lastDay := block.UTCDays.Day(left[len(left)-1].From)
-	return fmt.Sprintf("varve rules backfill --gpu --replace --start=%s --end=%s --tenant=%s",
-		cliutil.Day(left[0].From), cliutil.Day(lastDay.To), tenant)
+	return cliutil.ModelBackfill(tenant, cliutil.Day(left[0].From), cliutil.Day(lastDay.To))
 }

@@ -42,9 +42,9 @@ type Target struct {
 // String returns the flags of "varve gpu verdict" that name exactly t.
 func (t Target) String() string {
 	if t.Node != "" {
-		return fmt.Sprintf("--cluster=%q --node=%q", t.Cluster, t.Node)
+		return cliutil.Command("--cluster="+t.Cluster, "--node="+t.Node)
 	}
-	return fmt.Sprintf("--cluster=%q --namespace=%q --workload=%q", t.Cluster, t.Namespace, t.Workload)
+	return cliutil.Command("--cluster="+t.Cluster, "--namespace="+t.Namespace, "--workload="+t.Workload)
 }
 
 // Verdict is an operator's statement that overrules the GPU model, or the withdrawal of such statements.

@@ -62,14 +62,14 @@ func Problems(tenant string, notes []recompute.Note) (problems []gpu.Problem) {
 	for _, n := range notes {
 		// A note about a sender has no group.
 		if n.Group == "" || n.Group == ID(tenant) {
-			problems = append(problems, problemOf(n))
+			problems = append(problems, problemOf(tenant, n))
 		}
 	}
 	return problems
 }
 
 // problemOf converts a note about a sender or the GPU model.
-func problemOf(n recompute.Note) gpu.Problem {
+func problemOf(tenant string, n recompute.Note) gpu.Problem {
 	if n.Group == "" {
 		return gpu.Problem{
 			Summary: n.Reason.String(),
@@ -83,7 +83,7 @@ func problemOf(n recompute.Note) gpu.Problem {
 	}
 	switch {
 	case n.Reason.BackfillHelps():
-		p.Fix = backfillAdvice(n)
+		p.Fix = backfillAdvice(tenant, n)
 	case n.Reason.Kind == recompute.PendingDeletion:
 		p.Fix = "Undo the deletion with varve bucket undo. Or wait until it is final, which varve bucket erase " +
 			"brings forward, and run a backfill. That drops the time of any GPUs whose samples were deleted."
@@ -91,14 +91,13 @@ func problemOf(n recompute.Note) gpu.Problem {
 		p.Summary = fmt.Sprintf("The GPU model came too late for the samples from %s to %s, because %s. "+
 			"The ledger may lack that time.", cliutil.Time(n.MinTime), cliutil.Time(n.MaxTime), n.Reason)
 		p.Fix = "Within --undo.window, a longer raw period in --retention brings the samples back. " +
-			"Later, delete those days, erase them, and import them again. " + backfillAdvice(n)
+			"Later, delete those days, erase them, and import them again. " + backfillAdvice(tenant, n)
 	}
 	return p
 }
 
-func backfillAdvice(n recompute.Note) string {
-	return fmt.Sprintf("A backfill computes those days again, from the stored samples and with today's settings. "+
-		"It needs a server with --web.enable-admin-api:\n"+
-		"varve rules backfill --gpu --replace --start=%s --end=%s", cliutil.Day(n.MinTime),
-		cliutil.Day(block.UTCDays.Day(n.MaxTime).To))
+func backfillAdvice(tenant string, n recompute.Note) string {
+	return "A backfill computes those days again, from the stored samples and with today's settings. " +
+		"It needs a server with --web.enable-admin-api:\n" +
+		cliutil.ModelBackfill(tenant, cliutil.Day(n.MinTime), cliutil.Day(block.UTCDays.Day(n.MaxTime).To))
 }

@@ -246,7 +246,7 @@ func (m *Model) checkRecomputable(
 			n.Reason.Detail += " (unless this querier merely lacks the rulers' flags or files: then do not backfill)"
 		}
 		warnings = append(warnings, fmt.Sprintf("The steps from %s to %s UTC are not recomputed, because %s. %s",
-			cliutil.Time(n.MinTime), cliutil.Time(n.MaxTime), n.Reason, backfillAdvice(n)))
+			cliutil.Time(n.MinTime), cliutil.Time(n.MaxTime), n.Reason, backfillAdvice(tenant, n)))
 	}
 	return skipped, warnings, nil
 }

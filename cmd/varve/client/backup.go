@@ -177,7 +177,8 @@ func (c *bucketBackupCmd) explainProtected(e *bucketEnv, dst *bucket.Client) err
 	for _, n := range protected {
 		fmt.Fprintf(e.Stderr, "kept backup %d: a catalog was restored or rebuilt after it, "+
 			"so later backups may lack some of its data; once you no longer need it, "+
-			"run \"varve bucket backups %s --delete=%[1]d\"\n", n, c.Dest)
+			"run \"%s\"\n",
+			n, cliutil.Command("varve", "bucket", "backups", cliutil.PathArg(c.Dest), fmt.Sprint("--delete=", n)))
 	}
 	return err
 }
@@ -231,7 +232,7 @@ func warnOfRoot(e cli.Env, bkt *bucket.Client) {
 		return
 	}
 	fmt.Fprintf(e.Stderr, "warning: the new files belong to root; if Varve runs as another user, "+
-		"run \"chown -R USER\" on %s and on --storage.path\n", bkt.LocalDir)
+		"run \"chown -R USER\" on %s and on --storage.path\n", cliutil.Command(bkt.LocalDir))
 }
 
 type bucketBackupsCmd struct {

@@ -6,6 +6,7 @@ import (
 	"strconv"
 
 	"github.com/varvedb/varve/cmd/varve/cli"
+	"github.com/varvedb/varve/pkg/cliutil"
 )
 
 type billingCmd struct {
@@ -25,11 +26,8 @@ type billingCloseCmd struct {
 }
 
 func (c *billingCloseCmd) Run(e cli.Env) error {
-	command := "varve capacity --all --range=" + c.Month
-	if c.Tenant != "" {
-		command += " --tenant=" + c.Tenant
-	}
-	return c.change(e, "close", c.Force, fmt.Sprintf("Closed %s. For its bill, run %s.", c.Month, command))
+	command := cliutil.Command("varve", "capacity", "--all", "--range="+c.Month) + c.tenantFlag() + c.connectionFlags()
+	return c.change(e, "close", c.Force, fmt.Sprintf("Closed %s. For its bill, run: %s", c.Month, command))
 }
 
 type billingReopenCmd struct {

@@ -2,6 +2,7 @@ package client
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -11,6 +12,7 @@ import (
 	"net"
 	"net/http"
 	"net/url"
+	"os"
 	"strings"
 
 	"github.com/prometheus/common/model"
@@ -26,6 +28,28 @@ type serverFlags struct {
 	Tenant string `placeholder:"NAME" help:"Tenant. Defaults to the credential's only tenant, or else the server's default tenant."`
 
 	cliutil.ClientFlags
+}
+
+// defaultURL is the default of serverFlags.URL.
+const defaultURL = "http://127.0.0.1:9433"
+
+// tenantFlag and connectionFlags return what to append to a printed command, so that it reaches the same tenant and
+// the same server as this one.
+func (f *serverFlags) tenantFlag() string { return optionalFlag("--tenant=", f.Tenant) }
+
+func (f *serverFlags) connectionFlags() (flags string) {
+	if f.URL != cmp.Or(os.Getenv("VARVE_URL"), defaultURL) {
+		flags = optionalFlag("--url=", secret.Scrub(f.URL))
+	}
+	return flags + optionalFlag("--token-file=", f.TokenFile) + optionalFlag("--tls.ca-file=", f.CAFile) +
+		optionalFlag("--tls.cert-file=", f.CertFile) + optionalFlag("--tls.key-file=", f.KeyFile)
+}
+
+func optionalFlag(prefix, value string) string {
+	if value == "" {
+		return ""
+	}
+	return " " + cliutil.Command(prefix+value)
 }
 
 // do sends a request to an endpoint under /api/v1. The caller must close the body of the response.

@@ -246,7 +246,7 @@ func (c *rulesBackfillCmd) Run(e cli.Env) error {
 	var operation int64                   // The ID to undo, which is printed even if a later day fails.
 	defer func() {
 		if operation > 0 {
-			fmt.Fprintf(e.Stderr, "To reverse this, run \"varve bucket undo --tenant=NAME %d\".\n", operation)
+			fmt.Fprintf(e.Stderr, "To reverse this, run \"varve bucket undo%s %d\".\n", c.tenantFlag(), operation)
 		}
 	}()
 

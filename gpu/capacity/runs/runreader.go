@@ -18,6 +18,7 @@ import (
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/gpu/progress"
 	"github.com/varvedb/varve/gpu/run"
+	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -431,6 +432,6 @@ func DescribeMissing(ctx context.Context, query rules.QueryFunc, s tally.Scope) 
 	utc := func(seconds int64) string { return time.Unix(seconds, 0).UTC().Format(time.RFC3339) }
 	return []string{fmt.Sprintf("Runs and goodput leave out %d of the hours, because %s. A backfill adds them, but also "+
 		"bills those whole days by today's rules. It needs their raw samples, and a server with --web.enable-admin-api. "+
-		"Run on one line: varve rules backfill --gpu --replace --start=%s --end=%s --tenant=%s",
-		len(hours), reason, utc(hours[0]), utc(hours[len(hours)-1]+3600), s.Tenant)}, nil
+		"Run on one line: %s",
+		len(hours), reason, cliutil.ModelBackfill(s.Tenant, utc(hours[0]), utc(hours[len(hours)-1]+3600)))}, nil
 }
