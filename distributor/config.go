@@ -35,6 +35,8 @@ type Config struct {
 	CreationGracePeriod time.Duration
 	// LateAfter is the age from which rules may have been evaluated without a sample. See Distributor.ReportLate.
 	LateAfter time.Duration
+	// Dir keeps the claims of late samples while the bucket is down. If it is empty, such writes fail meanwhile.
+	Dir string
 	// ClusterLabels name the cluster of a late sample. The first one that its series has is used.
 	ClusterLabels []string
 

@@ -11,17 +11,46 @@ import (
 	"github.com/prometheus/common/model"
 
 	"github.com/varvedb/varve/blocks/late"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/series"
 )
 
 // A sample is late if it is older than Config.LateAfter when it is stored, so that rules may have been evaluated
 // without it. noteLate summarizes such samples in memory by cluster, time range and metric name. ReportLate moves the
-// summaries to a queue in the bucket (see package late), from which rulers learn what to evaluate again.
+// summaries to a queue in the bucket (see package late), from which rulers learn what to evaluate again. Until then,
+// a claim makes them durable; see lateclaim.go.
 
 // lateSamples holds the summaries that have not been reported yet.
 type lateSamples struct {
 	mu       sync.Mutex
-	byTenant map[string]*lateWindows
+	byTenant map[string]*lateTenant
+
+	reporting sync.Mutex // Serializes ReportLate.
+}
+
+// lateTenant is a tenant's part of lateSamples.
+type lateTenant struct {
+	name string
+
+	// lateSamples.mu guards these.
+	windows  *lateWindows
+	inReport *lateWindows // Those that ReportLate is writing, or nil.
+	changes  int64        // Counts the events that call for a new claim.
+	claim    claim        // INVARIANT: It is stored in objects.
+	growth   int          // See maxClaimGrowth.
+
+	writing  sync.Mutex // Guards the rest, and is taken before lateSamples.mu.
+	objects  []claimObject
+	claimed  int64 // The value of changes at the last attempt to write a claim.
+	claimErr error // The outcome of that attempt.
+}
+
+func (l *lateTenant) unreported() []*lateWindow {
+	windows := slices.Collect(maps.Values(l.windows.byKey))
+	if l.inReport != nil {
+		windows = slices.AppendSeq(windows, maps.Values(l.inReport.byKey))
+	}
+	return windows
 }
 
 // lateWindows divides late samples by cluster and time, so that an old and a recent one say nothing about the time
@@ -34,6 +63,7 @@ type lateWindows struct {
 type lateKey struct {
 	cluster string
 	index   int64 // The timestamp divided by lateWindowWidth.
+	wide    bool  // The window is the whole day that starts at index.
 }
 
 type lateWindow struct {
@@ -50,8 +80,9 @@ func (w *lateWindow) widen() {
 
 const (
 	lateWindowWidth = int64(10 * time.Minute / time.Millisecond)
-	// maxLateWindows limits the detailed windows of a tenant. Further ones have only a time range, which
-	// only makes rulers compute more.
+	windowsPerDay   = 24 * 6
+	// maxLateWindows limits the detailed windows of a tenant. As many again span a day each, and further ones also
+	// lack their cluster and metrics. That only makes rulers compute more.
 	maxLateWindows = 1024
 	// maxLateMetrics limits the metrics that a window names. Beyond it, the window applies to all metrics.
 	maxLateMetrics = 2048
@@ -60,18 +91,24 @@ const (
 	maxLateNameBytes = 4 << 20
 )
 
-// of returns a tenant's windows. The caller must hold l.mu.
-func (l *lateSamples) of(tenant string) *lateWindows {
+// of returns a tenant's part. The caller must hold l.mu.
+func (l *lateSamples) of(tenant string) *lateTenant {
 	if l.byTenant[tenant] == nil {
-		l.byTenant[tenant] = &lateWindows{byKey: map[lateKey]*lateWindow{}}
+		l.byTenant[tenant] = &lateTenant{name: tenant, windows: newLateWindows()}
 	}
 	return l.byTenant[tenant]
 }
 
+func newLateWindows() *lateWindows { return &lateWindows{byKey: map[lateKey]*lateWindow{}} }
+
 // window returns the window for a key, creating it if necessary.
 func (l *lateWindows) window(key lateKey, example func() string) *lateWindow {
 	windows := l.byKey
-	full := len(windows) >= maxLateWindows
+	if len(windows) >= maxLateWindows && windows[key] == nil {
+		key.index -= key.index % windowsPerDay
+		key.wide = true
+	}
+	full := len(windows) >= 2*maxLateWindows
 	if full && windows[key] == nil {
 		key.cluster = ""
 	}
@@ -102,36 +139,46 @@ func (l *lateWindows) addMetric(w *lateWindow, name string) {
 	l.nameBytes += entryBytes + len(name)
 }
 
-// putBack adds windows that could not be reported.
-func (l *lateSamples) putBack(tenant string, unreported *lateWindows) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	windows := l.of(tenant)
-	for key, old := range unreported.byKey {
-		w := windows.window(key, func() string { return old.Example })
-		w.MinTime = min(w.MinTime, old.MinTime)
-		w.MaxTime = max(w.MaxTime, old.MaxTime)
-		w.Stored = max(w.Stored, old.Stored)
-		if old.anyMetric {
-			w.widen()
-		}
-		for name := range old.metrics {
-			windows.addMetric(w, name)
-		}
+// addSamples adds a summary that could not be reported.
+func (l *lateWindows) addSamples(s late.Samples) {
+	w := l.window(lateKey{cluster: s.Cluster, index: s.MinTime / lateWindowWidth}, func() string { return s.Example })
+	w.MinTime = min(w.MinTime, s.MinTime)
+	w.MaxTime = max(w.MaxTime, s.MaxTime)
+	w.Stored = max(w.Stored, s.Stored)
+	if len(s.Metrics) == 0 {
+		w.widen()
+	}
+	for _, name := range s.Metrics {
+		l.addMetric(w, name)
 	}
 }
 
-// noteLate records the samples of a request that have been stored, and are older than Config.LateAfter. It ignores rule
-// results, and does nothing unless SetCatalog has been called, which also creates d.late.byTenant.
-func (d *Distributor) noteLate(tenant string, req *request) {
+// noteLate records the samples of a request that have been stored, and are older than Config.LateAfter. If it fails,
+// the request must not be acknowledged. Its retry is noted in turn, because a repeated sample counts as stored.
+// It ignores rule results, and does nothing unless SetCatalog has been called, which also creates d.late.byTenant.
+func (d *Distributor) noteLate(ctx context.Context, tenant string, req *request) error {
 	now := d.now().UnixMilli()
 	threshold := now - d.cfg.LateAfter.Milliseconds()
 	if d.catalog == nil || req.privilege == privilegeRuler || !req.hasSamplesUpTo(threshold) {
-		return
+		return nil
 	}
 	d.late.mu.Lock()
-	defer d.late.mu.Unlock()
-	windows := d.late.of(tenant)
+	l := d.late.of(tenant)
+	isClaimed := l.add(req, threshold, now, d.cfg.ClusterLabels)
+	l.changes++
+	change := l.changes
+	d.late.mu.Unlock()
+	if isClaimed {
+		return nil
+	}
+	return d.renewClaim(ctx, l, change)
+}
+
+// add summarizes the stored samples of a request up to the threshold, and reports whether the claim covers them.
+func (l *lateTenant) add(req *request, threshold, now int64, clusterLabels []string) (isClaimed bool) {
+	isClaimed = true
+	remaining := l.claim.expires - now
+	isValid := remaining > 0 && remaining <= late.ClaimLife.Milliseconds() // The clock may have been set back.
 
 	// Consecutive samples usually share their window and metric, so remembering the last ones saves map lookups. The
 	// zero key matches no sample, because timestamps before minTimestamp are rejected.
@@ -143,25 +190,28 @@ func (d *Distributor) noteLate(tenant string, req *request) {
 	)
 	for i, e := range req.entries {
 		times = req.storedTimes(times[:0], i)
-		metric, cluster := e.metricAndCluster(d.cfg.ClusterLabels)
+		metric, cluster := e.metricAndCluster(clusterLabels)
 		for _, t := range times {
 			if t > threshold {
 				continue
 			}
 			if index := t / lateWindowWidth; index != key.index || cluster != key.cluster {
 				key = lateKey{cluster: cluster, index: index}
-				w = windows.window(key, e.String)
+				w = l.windows.window(key, e.String)
+				isClaimed = isClaimed && isValid && l.claim.coversWindow(index)
 				lastMetric = ""
 			}
 			w.MinTime = min(w.MinTime, t)
 			w.MaxTime = max(w.MaxTime, t)
 			w.Stored = now
 			if metric != lastMetric {
-				windows.addMetric(w, metric)
+				l.windows.addMetric(w, metric)
+				isClaimed = isClaimed && l.claim.coversMetric(metric)
 				lastMetric = metric
 			}
 		}
 	}
+	return isClaimed
 }
 
 func (req *request) hasSamplesUpTo(t int64) bool {
@@ -217,30 +267,61 @@ func (req *request) storedTimes(buf []int64, i int) []int64 {
 	return stored
 }
 
-// lateReportTimeout limits one call of ReportLate, which a shutdown waits for.
-const lateReportTimeout = 10 * time.Second
+const (
+	// lateReportTimeout limits the reports of one call of ReportLate, which a shutdown waits for.
+	lateReportTimeout    = 10 * time.Second
+	maxConcurrentReports = 16
+)
 
 // ReportLate adds the late samples since the last call to the rulers' queue in the bucket. What it cannot write is kept
 // for the next call.
 func (d *Distributor) ReportLate(ctx context.Context) {
+	d.late.reporting.Lock()
+	defer d.late.reporting.Unlock()
 	ctx, cancel := context.WithTimeout(ctx, lateReportTimeout)
 	defer cancel()
 	d.late.mu.Lock()
-	byTenant := d.late.byTenant
-	d.late.byTenant = map[string]*lateWindows{}
+	tenants := slices.Collect(maps.Values(d.late.byTenant))
 	d.late.mu.Unlock()
 
-	for tenant, windows := range byTenant {
-		var e late.Entries
-		for key, w := range windows.byKey {
-			w.Cluster = key.cluster
-			// A nil map gives an empty list, which rulers also take to mean any metric.
-			w.Metrics = slices.Sorted(maps.Keys(w.metrics))
-			e.Samples = append(e.Samples, w.Samples)
+	loop.All(maxConcurrentReports, tenants, func(_ int, l *lateTenant) {
+		if err := d.reportTenant(ctx, l); err != nil {
+			d.logger.Warn("failed to report late samples to the rulers, will retry", "tenant", l.name, "err", err)
 		}
-		if _, err := late.Add(ctx, d.catalog.Bucket, tenant, e); err != nil {
-			d.logger.Warn("failed to report late samples to the rulers, will retry", "tenant", tenant, "err", err)
-			d.late.putBack(tenant, windows)
-		}
+	})
+}
+
+func (d *Distributor) reportTenant(ctx context.Context, l *lateTenant) error {
+	d.late.mu.Lock()
+	windows := l.windows
+	l.inReport, l.windows = windows, newLateWindows()
+	d.late.mu.Unlock()
+
+	var e late.Entries
+	for key, w := range windows.byKey {
+		s := w.Samples
+		s.Cluster = key.cluster
+		// A nil map gives an empty list, which rulers also take to mean any metric.
+		s.Metrics = slices.Sorted(maps.Keys(w.metrics))
+		e.Samples = append(e.Samples, s)
 	}
+	_, err := late.Add(ctx, d.catalog.Bucket, l.name, e)
+
+	d.late.mu.Lock()
+	l.inReport = nil
+	if err != nil {
+		defer d.late.mu.Unlock()
+		for _, s := range e.Samples {
+			l.windows.addSamples(s)
+		}
+		return err
+	}
+	l.growth = 0
+	l.changes++
+	change := l.changes
+	if len(l.windows.byKey) == 0 { // The renewal only deletes the claim, and the next late sample starts afresh.
+		delete(d.late.byTenant, l.name)
+	}
+	d.late.mu.Unlock()
+	return d.renewClaim(ctx, l, change)
 }

@@ -343,7 +343,11 @@ func (d *Distributor) commit(ctx context.Context, t *tenantState, req *request, 
 			return err
 		}
 		unused = d.cacheRefs(t, req)
-		d.noteLate(t.name, req)
+		if err := d.noteLate(ctx, t.name, req); err != nil {
+			res.Reset()
+			t.limiter.charge(d.now(), -req.received)
+			return err
+		}
 	}
 
 	// Refund the shed samples, because they are charged again when the sender retries them.

@@ -56,8 +56,11 @@ type tombstoneCache struct {
 // It must be called before the first write.
 func (d *Distributor) SetCatalog(cat *catalog.Catalog) {
 	d.catalog = cat
-	d.late.byTenant = map[string]*lateWindows{}
+	d.late.byTenant = map[string]*lateTenant{}
 	d.started = d.now().UnixMilli()
+	if err := d.recoverLate(context.Background()); err != nil {
+		d.logger.Error("failed to read claims of late samples, so rules may not be corrected for them", "err", err)
+	}
 }
 
 // LoadTombstones reads the tombstones of all tenants, so that no write has to wait for them if the bucket fails

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"path"
+	"time"
 
 	"github.com/oklog/ulid/v2"
 	"github.com/thanos-io/objstore"
@@ -19,7 +20,14 @@ import (
 type Entries struct {
 	Samples []Samples `json:"samples,omitempty"`
 	Gaps    []Gap     `json:"gaps,omitempty"`
+	// Claim is set if Samples describes what a distributor may acknowledge within ClaimLife, rather than what it has
+	// stored. The distributor deletes the object when it has reported the actual samples. One that remains after that
+	// time takes the place of a report that a kill has lost.
+	Claim bool `json:"claim,omitempty"`
 }
+
+// ClaimLife is how long a distributor relies on a claim. Each process measures it by its own clock.
+const ClaimLife = 30 * time.Second
 
 // Samples describes samples that were stored after rules had been evaluated at their time.
 type Samples struct {
@@ -45,6 +53,10 @@ type Gap struct {
 	Version string `json:"version,omitempty"`
 	Rules   []int  `json:"rules,omitempty"`
 	Missed  int64  `json:"missed,omitempty"`
+
+	// Check, instead of those, names the metric of some of the group's rules. They have been evaluated at the steps, but
+	// inputs have arrived since, so their results are to be compared with new ones.
+	Check string `json:"check,omitempty"`
 
 	// For the GPU model, Cluster is the one to correct, or empty for all. Lagging is set if the gap is due to a sender
 	// that does not catch up.

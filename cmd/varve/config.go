@@ -271,6 +271,7 @@ func (f *serveCmd) distributorConfig() distributor.Config {
 
 	c.CreationGracePeriod = f.Limits.CreationGracePeriod
 	c.LateAfter = f.Rules.QueryOffset
+	c.Dir = filepath.Join(f.StoragePath, "distributor")
 	c.ClusterLabels = withCustom(f.Slots.ClusterLabels, gpu.DefaultConfig().ClusterLabels)
 	c.PromoteResourceAttributes = expandResourceAttributes(f.PromoteResourceAttributes)
 	c.UsedLabels = f.usedLabels()

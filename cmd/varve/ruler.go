@@ -194,7 +194,7 @@ func (s *server) initRuler() (err error) {
 
 // reportLateSamples has the distributor tell the rulers, through a queue in the bucket, about samples that arrived
 // after --rules.query-offset, which rules may have missed. It runs until ctx is canceled. While the cluster has no
-// ruler, the reports stay in the distributor's memory, where they do not pile up.
+// ruler, the reports stay in the distributor's memory, where they do not pile up, and one claim covers them.
 func (s *server) reportLateSamples(ctx context.Context) {
 	for loop.Sleep(ctx, s.flags.Rules.PollInterval/2) == nil {
 		if s.cluster == nil || s.cluster.HasRulers() {
