@@ -3,6 +3,7 @@ package main
 import (
 	"errors"
 	"fmt"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -23,10 +24,12 @@ func withSuggestion(err *kong.ParseError) error {
 func suggestCommand(err *kong.ParseError, word string) error {
 	app := err.Context.Model
 	selected := err.Context.Selected()
-	if selected != app.DefaultCmd && selected.Leaf() {
+	isDefault := selected == app.DefaultCmd || selected.Parent.DefaultCmd == selected
+	if !isDefault && selected.Leaf() {
 		return err // The command is complete, and the word is a surplus argument.
 	}
-	if selected.Name == "rules" && word == "test" {
+	parents := strings.Fields(selected.Parent.Path())
+	if slices.Contains(parents, "rules") && word == "test" {
 		return errors.New(`unexpected argument test; use "promtool test rules", as docs/guides/rules.md shows`)
 	}
 	var paths []string
@@ -38,13 +41,16 @@ func suggestCommand(err *kong.ParseError, word string) error {
 	if len(paths) > 0 {
 		return fmt.Errorf("unexpected argument %s, did you mean %s?", word, strings.Join(paths, " or "))
 	}
-	if selected != app.DefaultCmd {
+	if !isDefault {
 		return err
 	}
-	// Kong takes an unknown first word for an argument of the default command. Without one, it suggests similar names.
+	// Kong takes an unknown word for an argument of the default command. Without one, it suggests similar names.
 	strict := newParser(&commands{})
 	strict.Model.DefaultCmd = nil
-	trace, traceErr := kong.Trace(strict, []string{word})
+	for _, cmd := range strict.Model.Children {
+		cmd.DefaultCmd = nil
+	}
+	trace, traceErr := kong.Trace(strict, append(parents, word))
 	if traceErr != nil || trace.Error == nil {
 		return err
 	}

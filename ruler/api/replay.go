@@ -190,6 +190,20 @@ func alertNames(groups []*rules.Group) (names []string) {
 	return names
 }
 
+// loadedRules returns the tenant's own groups with the rules that record the metrics.
+func (h *handler) loadedRules(ctx context.Context, tenant string, metrics []string) ([]*rules.Group, error) {
+	current, err := h.Model.Rules(ctx, tenant)
+	if err != nil {
+		return nil, err
+	}
+	for _, name := range metrics {
+		if len(current.Recording(name)) == 0 {
+			return nil, host.Invalid("no rule that this server has loaded records %q; pass its file instead", name)
+		}
+	}
+	return current.Recording(metrics...), nil
+}
+
 // serveBackfill computes recording rules over the days that overlap the time range.
 func (h *handler) serveBackfill(w http.ResponseWriter, req *http.Request, tenant string) error {
 	body, err := io.ReadAll(req.Body)
@@ -201,6 +215,14 @@ func (h *handler) serveBackfill(w http.ResponseWriter, req *http.Request, tenant
 		return err
 	}
 	params := req.URL.Query()
+	if metrics := params["rule"]; len(metrics) > 0 {
+		if len(body) > 0 {
+			return host.Invalid("expected either a rule file or the names of rules, got both")
+		}
+		if p.groups, err = h.loadedRules(req.Context(), tenant, metrics); err != nil {
+			return err
+		}
+	}
 	dryRun, err := httpapi.BoolParam(params, "dry_run", false)
 	if err != nil {
 		return err

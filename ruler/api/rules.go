@@ -48,8 +48,10 @@ func (h *handler) serveRules(w http.ResponseWriter, req *http.Request, tenant st
 		Groups []*live.Status `json:"groups"`
 		Next   string         `json:"groupNextToken,omitempty"`
 		// Problems are those of the GPU model and of senders.
-		Problems []gpu.Problem `json:"problems,omitempty"`
+		Problems []gpu.Problem        `json:"problems,omitempty"`
+		Outdated []recompute.Outdated `json:"outdated,omitempty"`
 	}{Groups: []*live.Status{}, Problems: gpumodel.Problems(tenant, notes)}
+	result.Outdated = recompute.ListOutdated(tenant, notes, recordedBy(status.Groups), h.Host.Now())
 	skipTo := params.Get("group_next_token")
 	for _, g := range status.Groups {
 		token := pageToken(g)
@@ -91,6 +93,19 @@ func (h *handler) gapsAndNotes(ctx context.Context, tenant string) ([]late.Gap, 
 	defer cancel()
 	notes, notesErr := h.Recomputer.Notes.Read(ctx, tenant)
 	return gaps, notes, cmp.Or(gapsErr, notesErr)
+}
+
+// recordedBy returns the metrics that some groups record.
+func recordedBy(list []*live.Status) map[string]bool {
+	metrics := map[string]bool{}
+	for _, g := range list {
+		for _, r := range g.Rules {
+			if r.Type == "recording" {
+				metrics[r.Name] = true
+			}
+		}
+	}
+	return metrics
 }
 
 // noteWarning converts a note about one of the tenant's own groups.

@@ -11,6 +11,7 @@ import (
 	"errors"
 	"sync"
 
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/gpu/capacity"
 	"github.com/varvedb/varve/gpu/verdict"
@@ -21,6 +22,7 @@ import (
 	"github.com/varvedb/varve/proto/clusterpb"
 	"github.com/varvedb/varve/ruler/groups"
 	"github.com/varvedb/varve/ruler/host"
+	"github.com/varvedb/varve/ruler/live"
 	"github.com/varvedb/varve/ruler/quarantine"
 	"github.com/varvedb/varve/ruler/recompute"
 )
@@ -148,6 +150,9 @@ func (m *Model) Rules(ctx context.Context, tenant string) (recompute.Rules, erro
 	}
 	files := m.Files(tenant)
 	current := recompute.Rules{Groups: map[string]*rules.Group{}, LoadErr: errors.Join(files.Errs...)}
+	current.Evaluated = func(ctx context.Context, id string) (block.TimeRange, error) {
+		return live.EvaluatedRange(ctx, m.host.Bucket, id)
+	}
 	for _, g := range files.Own {
 		current.Groups[groups.ID(tenant, g.File, g.Name)] = g
 	}

@@ -19,7 +19,7 @@ import (
 func (m *Model) Gaps(ctx context.Context, tenant string) (ranges []block.TimeRange, _ error) {
 	gaps, err := m.recomputer.Gaps(ctx, tenant, m.Rules)
 	for _, g := range gaps {
-		if g.Version == "" { // Only the gaps of a tenant's own groups have one.
+		if g.Group == ID(tenant) {
 			ranges = append(ranges, block.Inclusive(g.MinTime, g.MaxTime))
 		}
 	}
@@ -60,8 +60,7 @@ func (m *Model) notedProblems(ctx context.Context, tenant string) []gpu.Problem 
 // Problems converts the notes about senders and the GPU model.
 func Problems(tenant string, notes []recompute.Note) (problems []gpu.Problem) {
 	for _, n := range notes {
-		// A note about a sender has no group.
-		if n.Group == "" || n.Group == ID(tenant) {
+		if n.Sender != "" || n.Group == ID(tenant) {
 			problems = append(problems, problemOf(tenant, n))
 		}
 	}

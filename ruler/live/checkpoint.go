@@ -1,6 +1,7 @@
 package live
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -9,6 +10,7 @@ import (
 	"github.com/cespare/xxhash/v2"
 	"github.com/thanos-io/objstore"
 
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/pkg/format"
 	"github.com/varvedb/varve/pkg/rules"
@@ -21,6 +23,8 @@ import (
 type Checkpoint struct {
 	// Evaluated is the last complete step, in Unix milliseconds.
 	Evaluated int64 `json:"evaluated"`
+	// First is the first complete step, of any version of the group. Earlier releases have not stored it.
+	First int64 `json:"first,omitempty"`
 	// Recorded holds the last step that each rule has recorded while the group has had the fingerprint Version. The GPU
 	// model has neither.
 	Version  string  `json:"version,omitempty"`
@@ -47,6 +51,7 @@ type Progress struct {
 	Failing   bool  // The last step was not complete.
 	Advanced  bool  // A step has been recorded since the last checkpoint, which makes the next one due.
 
+	began    int64   // See Checkpoint.First.
 	version  string  // See Checkpoint.
 	recorded []int64 // See Checkpoint.
 	first    int64   // The first step of that version on this runner.
@@ -85,6 +90,10 @@ func (r *Runner) restore(ctx context.Context) {
 	}
 	c.capTimes(now.UnixMilli())
 
+	if began := cmp.Or(c.First, c.Evaluated); began != 0 {
+		p.began = min(began, cmp.Or(p.began, began))
+	}
+
 	// Even a checkpoint that is behind matters: if this runner had to start without it, the steps in between are a gap.
 	r.gaps = append(r.gaps, r.driver.Resume(c, first, r.evaluator.Group, p)...)
 	isAhead := c.Evaluated > p.Evaluated
@@ -113,6 +122,20 @@ func (r *Runner) restore(ctx context.Context) {
 	r.outbox.Restore(r.evaluator.States)
 }
 
+// EvaluatedRange returns the range from the first to the last step of the group with the given ID, as of its checkpoint.
+// It is empty if there is none.
+func EvaluatedRange(ctx context.Context, bkt objstore.Bucket, id string) (block.TimeRange, error) {
+	data, err := host.ReadObject(ctx, bkt, checkpointPrefix+id, maxCheckpointBytes)
+	if err != nil && bkt.IsObjNotFoundErr(err) {
+		return block.TimeRange{}, nil
+	}
+	var c Checkpoint
+	if err == nil {
+		err = format.Unmarshal(data, &c)
+	}
+	return block.Inclusive(cmp.Or(c.First, c.Evaluated), c.Evaluated), err
+}
+
 // capTimes moves the times after now (Unix ms) to it, because the writer's clock may have been wrong.
 func (c *Checkpoint) capTimes(now int64) {
 	c.Evaluated = min(c.Evaluated, now)
@@ -136,6 +159,7 @@ func HandOver(ctx context.Context, bkt objstore.Bucket, id string, e *rules.Eval
 
 func (r *Runner) currentCheckpoint() Checkpoint {
 	c := newCheckpoint(r.evaluator, r.progress.Evaluated, r.host.Now())
+	c.First = r.progress.began
 	c.Version = r.progress.version
 	c.Recorded = r.progress.recorded
 	return c

@@ -1,6 +1,7 @@
 package live
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"log/slog"
@@ -351,6 +352,7 @@ func (r *Runner) advance(step Step) {
 	if !p.Failing {
 		p.TakenOver = false
 		p.Evaluated = max(p.Evaluated, step.Start)
+		p.began = cmp.Or(p.began, step.Start)
 	}
 }
 

@@ -24,7 +24,7 @@ func (w *worker) correct(ctx context.Context, j *job) error {
 	for _, g := range j.gaps {
 		gaps = append(gaps, g.Gap)
 	}
-	b := w.ofModel(w.tenant, Correcting, j.model, gaps)
+	b := w.ofModel(w.tenant, Correcting, j.rules.Model, gaps)
 	tr := block.TimeRange{From: j.From, To: j.To}
 	var p Part
 	run := func(ctx context.Context) (err error) {
@@ -41,6 +41,7 @@ func (w *worker) correct(ctx context.Context, j *job) error {
 		j.skip(p.To, p.Skipped)
 	case p.published:
 		j.interval = p.Interval
+		j.written = p.TimeRange
 		w.host.Logger.Info("recomputed the GPU model", "tenant", w.tenant, "series", p.Scope,
 			"from", cliutil.Time(p.From), "to", cliutil.Time(p.To), "samples", p.samples)
 	}

@@ -70,6 +70,7 @@ func (w *worker) replayGap(ctx context.Context, j *job) error {
 	}
 	_, err := replay.Run(ctx)
 	w.reportFailures(j, failed)
+	j.written = block.TimeRange{From: j.From, To: min(j.next, g.Missed+1)}
 	return err
 }
 

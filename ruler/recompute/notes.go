@@ -15,17 +15,19 @@ import (
 	"github.com/varvedb/varve/ruler/host"
 )
 
-// Note tells a tenant about steps that have not been computed, or about a lagging sender of samples (see
-// schedule.trackSender). Notes inform the rules API, the doctor and reports, and no result depends on them.
+// Note tells a tenant about steps that have not been computed, about outdated results (see outdated.go), or about a
+// lagging sender of samples (see schedule.trackSender).
+// Notes inform the rules API, the doctor and reports, and no result depends on them.
 type Note struct {
-	Group   string `json:"group,omitempty"`  // Empty for a sender.
+	Group   string `json:"group,omitempty"`  // Empty for a rule or a sender.
+	Rule    string `json:"rule,omitempty"`   // The metric that has outdated results.
 	Sender  string `json:"sender,omitempty"` // Its cluster and its lag.
 	MinTime int64  `json:"from,omitempty"`
 	MaxTime int64  `json:"to,omitempty"`
 	Reason  Reason `json:"reason"`
 	// OfExtension is set if the GPU model was computed, and only a rule that the tenant has added to it failed.
 	OfExtension bool `json:"of_extension,omitempty"`
-	// Expires is set by Notes.add unless the note is about a sender.
+	// Expires is set by Notes.add if the note is about a group. A note about a rule does not expire.
 	Expires time.Time `json:"expires"`
 }
 
@@ -44,6 +46,8 @@ type storedNotes struct {
 	Notes []Note `json:"notes"`
 }
 
+func (n Note) hasExpired(now time.Time) bool { return n.Rule == "" && n.Expires.Before(now) }
+
 func notesObject(tenant string) string { return "__varve__/ruler/" + tenant + "/notes.json" }
 
 // Notes keeps each tenant's notes in an object of the bucket.
@@ -55,7 +59,7 @@ type Notes struct {
 // Read returns the notes that have not expired.
 func (s Notes) Read(ctx context.Context, tenant string) ([]Note, error) {
 	notes, err := s.ReadRetained(ctx, tenant)
-	return slices.DeleteFunc(notes, func(n Note) bool { return n.Expires.Before(s.host.Now()) }), err
+	return slices.DeleteFunc(notes, func(n Note) bool { return n.hasExpired(s.host.Now()) }), err
 }
 
 // ReadRetained is like Read, but includes the expired notes about the GPU model that reports still cite.
@@ -73,7 +77,7 @@ func (s Notes) ReadRetained(ctx context.Context, tenant string) ([]Note, error) 
 		if n.Group == s.modelID(tenant) {
 			return n.Expires.Add(modelNoteRetention).Before(s.host.Now())
 		}
-		return n.Expires.Before(s.host.Now())
+		return n.hasExpired(s.host.Now())
 	}), nil
 }
 
@@ -89,12 +93,21 @@ func (s Notes) update(ctx context.Context, tenant string, change func([]Note) []
 	return format.WriteObject(ctx, s.host.Bucket, notesObject(tenant), storedNotes{Notes: notes})
 }
 
-func (s Notes) add(ctx context.Context, tenant string, added []Note) error {
+// add also drops the notes about rules that are no longer among the current ones.
+func (s Notes) add(ctx context.Context, tenant string, current Rules, added []Note) error {
 	if len(added) == 0 {
 		return nil
 	}
 	return s.update(ctx, tenant, func(notes []Note) []Note {
+		if current.LoadErr == nil {
+			recorded := current.recorded()
+			notes = slices.DeleteFunc(notes, func(n Note) bool { return n.Rule != "" && !recorded[n.Rule] })
+		}
 		for _, n := range added {
+			if n.Rule != "" {
+				notes = withOutdated(notes, n)
+				continue
+			}
 			if n.Group == s.modelID(tenant) {
 				n.Expires = s.host.Now().Add(modelNoteExpiry)
 			} else if n.Group != "" {
@@ -113,7 +126,7 @@ func WithNote(notes []Note, n Note) []Note {
 	n.Reason.Detail = fmt.Sprintf("%.*s", maxReasonLength-len(n.Reason.Kind), n.Reason.Detail)
 	count := 1
 	notes = slices.DeleteFunc(notes, func(o Note) bool {
-		if o.Group != n.Group {
+		if o.Group != n.Group || o.Rule != "" {
 			return false
 		}
 		// Notes merge despite different reasons, because each error of a rule names other series and times. The GPU
@@ -131,12 +144,12 @@ func WithNote(notes []Note, n Note) []Note {
 	return slices.Insert(notes, 0, n)
 }
 
-// clear trims the range tr, which a backfill has replaced, from the start or the end of each note about the GPU
-// model, and drops the notes that become empty. A note is never split.
-func (s Notes) clear(ctx context.Context, tenant string, tr block.TimeRange) error {
+// clear trims the range tr, which a backfill has replaced, from the start or the end of each note that it concerns,
+// and drops the notes that become empty. A note is never split.
+func (s Notes) clear(ctx context.Context, tenant string, tr block.TimeRange, concerns func(Note) bool) error {
 	return s.update(ctx, tenant, func(notes []Note) []Note {
 		for i, n := range notes {
-			if n.Group != s.modelID(tenant) {
+			if !concerns(n) {
 				continue
 			}
 			switch {

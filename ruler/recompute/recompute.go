@@ -5,8 +5,8 @@
 //   - A [Backfill] adds or replaces whole days on request, and publishes them as blocks. A correction uses one too.
 //
 // A distributor stores a late sample like any other, and reports it to the queue. If the GPU model reads its metric, a
-// correction follows. What a tenant's own rules have recorded stays as it is: the sample only extends or postpones a
-// fill that is waiting anyway. No alert is evaluated again.
+// correction follows. What a tenant's own rules have recorded stays as it is: a check compares it with new results
+// (check.go), and if they differ, a note names the backfill that mends it (outdated.go). No alert is evaluated again.
 //
 // Fills and corrections start from the tenant's queue in the bucket (package late). A worker reads it into a schedule,
 // which decides what is due, and leaves a [Note] about the steps that it gives up on. This package knows the GPU model
@@ -58,6 +58,8 @@ type Rules struct {
 	Groups  map[string]*rules.Group // By ID, with that of Model.
 	Model   *Model                  // Nil if it is disabled.
 	LoadErr error                   // Why some groups may be missing.
+	// Evaluated returns the range in which a group has been evaluated live.
+	Evaluated func(_ context.Context, id string) (block.TimeRange, error)
 }
 
 // Model describes a tenant's GPU model: a recorder that carries state from step to step, and a group that reads it.
@@ -125,12 +127,14 @@ func New(h *host.Host, guard *quarantine.Guard, modelID func(string) string, cfg
 
 func (r *Recomputer) newWorker(tenant string, source Source) *worker {
 	s := schedule{modelID: r.modelID(tenant), aliases: r.host.Aliases, unit: min(r.host.Interval, time.Minute)}
-	return &worker{Recomputer: r, tenant: tenant, source: source, schedule: s}
+	return &worker{Recomputer: r, tenant: tenant, source: source, schedule: s, claims: map[string]time.Time{}}
 }
 
 // Work processes a tenant's queue. It returns once there is nothing left to do or to remember, or owns returns false.
 func (r *Recomputer) Work(ctx context.Context, tenant string, source Source, owns func() bool) {
-	r.newWorker(tenant, source).run(ctx, owns)
+	w := r.newWorker(tenant, source)
+	w.claimWait = late.ClaimLife + r.host.PollInterval // A distributor reports twice in that interval.
+	w.run(ctx, owns)
 }
 
 // Gaps is like ReadGaps, but gives up after host.StatusTimeout.
@@ -145,6 +149,9 @@ func (r *Recomputer) ReadGaps(ctx context.Context, tenant string, source Source)
 	w := r.newWorker(tenant, source)
 	err := w.read(ctx)
 	for _, g := range w.schedule.gaps {
+		if g.kind() == checkGap { // Nothing will be recorded for it.
+			continue
+		}
 		// A querier may lack the rulers' files and defaults, so it cannot tell that a gap is obsolete.
 		if !r.host.Evaluates || w.schedule.rulesOf(g) != nil {
 			gaps = append(gaps, g.Gap)
@@ -162,7 +169,7 @@ func (r *Recomputer) WaitingForDeletions(ctx context.Context, tenant string, sou
 		return nil, err
 	}
 	for _, g := range w.schedule.gaps {
-		if g.kind() == ruleGap {
+		if !g.kind().ofModel() {
 			continue
 		}
 		tr := block.Inclusive(g.MinTime, g.MaxTime)

@@ -3,6 +3,8 @@ package recompute
 import (
 	"context"
 	"fmt"
+	"math"
+	"slices"
 	"time"
 
 	"github.com/varvedb/varve/blocks/block"
@@ -115,22 +117,43 @@ func (d *DayResult) add(p Part, m Mode) {
 
 // Day backfills a whole day, up to the newest step that live evaluation has reached, and adds the outcome to res.
 func (b *Backfill) Day(ctx context.Context, day block.TimeRange, res *DayResult) error {
+	reachesLive := false
 	for _, g := range b.groups {
-		day.To = min(day.To, b.host.Now().Add(-g.Offset).UnixMilli())
+		if live := b.host.Now().Add(-g.Offset).UnixMilli(); live < day.To {
+			day.To = live
+			reachesLive = true
+		}
 	}
 	for day.From < day.To {
 		p, err := b.run(ctx, day)
 		if err != nil {
 			return err
 		}
-		if p.published && b.model != nil && b.mode == Replacing { // The notes about uncorrected steps no longer apply.
-			if err := b.notes.clear(ctx, b.tenant, p.TimeRange); err != nil {
-				return err
-			}
+		if err := b.clearNotes(ctx, p, p.To == day.To && reachesLive); err != nil {
+			return err
 		}
 		res.add(p, b.mode)
 		day.From = p.To
 	}
 	res.Operation = *b.operation
 	return nil
+}
+
+// clearNotes removes a part from the notes that its replacement has settled.
+func (b *Backfill) clearNotes(ctx context.Context, p Part, reachesLive bool) error {
+	switch {
+	case b.mode != Replacing:
+		return nil
+	case b.model != nil && p.published:
+		return b.notes.clear(ctx, b.tenant, p.TimeRange, func(n Note) bool { return n.Group == b.notes.modelID(b.tenant) })
+	case b.model != nil || p.Skipped.Kind == PendingDeletion:
+		return nil
+	}
+	// The backfill has told its user about any other reason to leave the part as it is, and no later one can do more.
+	if reachesLive {
+		p.To = math.MaxInt64 // Later steps read the new results.
+	}
+	return b.notes.clear(ctx, b.tenant, p.TimeRange, func(n Note) bool {
+		return slices.ContainsFunc(b.flows, func(f flow) bool { return f.rule.Name == n.Rule })
+	})
 }

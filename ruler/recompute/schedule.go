@@ -2,9 +2,11 @@ package recompute
 
 import (
 	"cmp"
+	"math"
 	"slices"
 	"time"
 
+	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/loop"
@@ -24,15 +26,19 @@ const (
 )
 
 // gapKind says why there is a gap. A tenant has one job of each kind at a time. They run side by side, except
-// that a fill waits for the gaps in its inputs, and a laggingGap gives way to a modelGap.
+// that a fill waits for the gaps in its inputs, a check for the fill of its rule, and a laggingGap gives way to a
+// modelGap.
 type gapKind int
 
 const (
 	ruleGap    gapKind = iota // Steps that a tenant's own rules have not recorded.
 	modelGap                  // Steps of the GPU model that were missed, or evaluated before their inputs had arrived.
 	laggingGap                // The same for senders that never catch up.
+	checkGap                  // Steps that a tenant's own rules may have evaluated before their inputs had arrived.
 	numGapKinds
 )
+
+func (kind gapKind) ofModel() bool { return kind == modelGap || kind == laggingGap }
 
 // waits returns the delays of a gap. It waits for minWait in any case. It also waits until no late sample has come for
 // quietPeriod, but not beyond maxWait. What a fill records is final, so a ruleGap waits longest.
@@ -40,7 +46,7 @@ func (kind gapKind) waits(unit time.Duration) (minWait, quietPeriod, maxWait tim
 	switch kind {
 	case ruleGap:
 		return 5 * unit, 2 * unit, 30 * unit
-	case modelGap:
+	case modelGap, checkGap:
 		return unit, unit, 5 * unit
 	default:
 		return 5 * unit, 0, 5 * unit
@@ -61,6 +67,8 @@ type gap struct {
 
 func (g *gap) kind() gapKind {
 	switch {
+	case g.Check != "":
+		return checkGap
 	case g.Version != "": // Only the gaps of a tenant's own groups carry a fingerprint.
 		return ruleGap
 	case g.Lagging:
@@ -92,6 +100,39 @@ func (s *schedule) add(e late.Entries, now time.Time) {
 	for _, samples := range e.Samples {
 		s.addSamples(samples, now)
 	}
+	for _, samples := range joinSamples(e.Samples) {
+		// A selector also finds a sample at the steps after it.
+		tr := block.Inclusive(samples.MinTime, samples.MaxTime+maxLookback.Milliseconds())
+		s.addChecks(s.selectorOf(samples), tr, samples.Stored, now)
+	}
+}
+
+// selectorOf selects the metrics of late samples, under all their names.
+func (s *schedule) selectorOf(samples late.Samples) rules.Selector {
+	if len(samples.Metrics) == 0 {
+		return nil // It overlaps every selector.
+	}
+	return rules.Named(s.aliases.Expand(samples.Metrics...)...)
+}
+
+// joinSamples sums up the reports that are close in time, of any cluster. A backlog has many, and a tenant many rules.
+func joinSamples(list []late.Samples) (joined []late.Samples) {
+	const distance = int64(2 * time.Hour / time.Millisecond)
+	byTime := func(a, b late.Samples) int { return cmp.Compare(a.MinTime, b.MinTime) }
+	for _, o := range slices.SortedFunc(slices.Values(list), byTime) {
+		if len(joined) == 0 || o.MinTime > joined[len(joined)-1].MaxTime+distance {
+			joined = append(joined, o)
+			continue
+		}
+		s := &joined[len(joined)-1]
+		s.MaxTime, s.Stored = max(s.MaxTime, o.MaxTime), max(s.Stored, o.Stored)
+		if len(s.Metrics) == 0 || len(o.Metrics) == 0 {
+			s.Metrics = nil
+		} else {
+			s.Metrics = union(s.Metrics, o.Metrics)
+		}
+	}
+	return joined
 }
 
 // addGap adds g to the waiting gaps, and merges those into it that it continues.
@@ -111,7 +152,7 @@ func (s *schedule) addGap(g *gap) {
 
 // continues reports whether g and o can be computed as one gap.
 func (g *gap) continues(o *gap) bool {
-	if o.Group != g.Group || o.Cluster != g.Cluster || o.Lagging != g.Lagging {
+	if o.Group != g.Group || o.Cluster != g.Cluster || o.kind() != g.kind() || o.Check != g.Check {
 		return false
 	}
 	if g.kind() == ruleGap {
@@ -149,10 +190,7 @@ func union[T cmp.Ordered](a, b []T) []T {
 // addSamples makes a gap in the GPU model if that reads the samples, and postpones the gaps that they belong to.
 func (s *schedule) addSamples(samples late.Samples, now time.Time) {
 	lagging := s.trackSender(samples, now)
-	var metrics rules.Selector // Nil overlaps every selector.
-	if len(samples.Metrics) > 0 {
-		metrics = rules.Named(s.aliases.Expand(samples.Metrics...)...)
-	}
+	metrics := s.selectorOf(samples)
 	reads := func(r *rules.Rule) bool { return r.ReadsSeries(metrics) }
 	m := s.Model
 	if m != nil && (slices.ContainsFunc(m.Inputs, metrics.Overlaps) || slices.ContainsFunc(m.Group.Rules, reads)) {
@@ -184,6 +222,21 @@ func (s *schedule) addSamples(samples late.Samples, now time.Time) {
 	}
 }
 
+// addChecks makes a gap for each of the tenant's own recording rules that reads some series in tr, and may have been
+// evaluated before they were stored.
+func (s *schedule) addChecks(input rules.Selector, tr block.TimeRange, stored int64, now time.Time) {
+	for id, group := range s.own() {
+		for _, r := range group.Rules {
+			if r.Alerting || !r.ReadsSeries(input) {
+				continue
+			}
+			maxt := min(tr.MaxTime()+r.Reach(stored).Milliseconds(), stored-group.Offset.Milliseconds())
+			g := late.Gap{Group: id, Check: r.Name, MinTime: tr.From, MaxTime: maxt}
+			s.addGap(&gap{Gap: g, since: now, lastSample: now})
+		}
+	}
+}
+
 // reach returns how many milliseconds after its time a sample can affect the results of any chain of the rules,
 // at the steps up to t.
 func reach(chain []*rules.Rule, t int64) int64 {
@@ -204,6 +257,9 @@ func (s *schedule) rulesOf(g *gap) (list []*rules.Rule) {
 	}
 	if g.Group == s.modelID {
 		return group.Rules
+	}
+	if g.kind() == checkGap {
+		return slices.DeleteFunc(group.Recording().Rules, func(r *rules.Rule) bool { return r.Name != g.Check })
 	}
 	if group.Fingerprint() != g.Version {
 		return nil
@@ -244,27 +300,57 @@ func (s *schedule) isDue(g *gap, now time.Time) bool {
 	return waited >= minWait && settled && passed && !now.Before(g.retryAt)
 }
 
-// take starts the gaps of a kind to compute next, if any are due. Recent ones go first.
-func (s *schedule) take(kind gapKind, now time.Time) (taken []*gap) {
-	slices.SortStableFunc(s.gaps, func(a, b *gap) int { return cmp.Compare(b.MaxTime, a.MaxTime) })
+// recentAge is the age up to which a gap goes before the older ones, such as those of an import.
+const recentAge = 24 * time.Hour
+
+// take starts the gaps of a kind to compute next, if any are due, and returns the last time to compute of them.
+//
+// Recent gaps go first. Apart from that, the order is that of time, because the GPU model carries state forward: a
+// correction runs on through whatever is recorded after it, until the states agree. In any other order, each of many
+// gaps could repeat the work of all later ones.
+func (s *schedule) take(kind gapKind, now time.Time) (taken []*gap, last int64) {
+	isOld := func(g *gap) bool { return g.MinTime < now.Add(-recentAge).UnixMilli() }
+	slices.SortStableFunc(s.gaps, func(a, b *gap) int {
+		if isOld(a) != isOld(b) {
+			return cmp.Compare(b.MinTime, a.MinTime)
+		}
+		return cmp.Compare(a.MinTime, b.MinTime)
+	})
+	last = math.MaxInt64
 	for _, g := range s.gaps {
-		if g.kind() != kind || !s.isDue(g, now) {
+		if g.kind() != kind {
 			continue
 		}
-		if kind != ruleGap {
-			taken = s.batch(g)
+		isDue := s.isDue(g, now)
+		if kind.ofModel() && isOld(g) && !isDue && g.failures == 0 {
+			break // Its wait is short, and keeps the order.
+		}
+		if !isDue || (kind == checkGap && s.awaitsResults(g)) {
+			continue
+		}
+		if kind.ofModel() {
+			taken, last = s.batch(g)
 			break
 		}
 		// A fill is final, so the gaps in the series that it reads must be closed first.
 		input := s.firstInput(g, s.all())
-		if input.kind() == ruleGap && s.isDue(input, now) {
+		if input.kind() == kind && s.isDue(input, now) {
 			taken = []*gap{input}
 			break
 		}
 	}
 	s.gaps = slices.DeleteFunc(s.gaps, func(g *gap) bool { return slices.Contains(taken, g) })
 	s.running = append(s.running, taken...)
-	return taken
+	return taken, last
+}
+
+// awaitsResults reports whether a fill has yet to add to the results that a check would compare.
+func (s *schedule) awaitsResults(g *gap) bool {
+	return slices.ContainsFunc(s.all(), func(o *gap) bool {
+		isChecked := func(r *rules.Rule) bool { return r.Name == g.Check }
+		overlaps := o.MinTime <= g.MaxTime && g.MinTime <= o.MaxTime
+		return o.kind() == ruleGap && overlaps && slices.ContainsFunc(s.rulesOf(o), isChecked)
+	})
 }
 
 // firstInput follows the gaps whose results g reads to one that waits for no other. That may be g. It modifies others.
@@ -279,7 +365,8 @@ func (s *schedule) firstInput(g *gap, others []*gap) *gap {
 			return slices.ContainsFunc(readers, func(r *rules.Rule) bool { return r.ReadsSeries(output) })
 		}
 		i := slices.IndexFunc(others, func(o *gap) bool {
-			if o.Lagging { // A lagging sender keeps making gaps, so the wait might never end.
+			// A check adds nothing, and a lagging sender keeps making gaps, so the wait might never end.
+			if o.kind() == checkGap || o.Lagging {
 				return false
 			}
 			overlaps := o.MinTime <= g.Missed && o.MaxTime >= from
@@ -293,23 +380,35 @@ func (s *schedule) firstInput(g *gap, others []*gap) *gap {
 	return g
 }
 
-// batch returns a gap of the model, and those of other clusters at about the same time. The model computes
-// the whole fleet for any of them.
-func (s *schedule) batch(g *gap) (list []*gap) {
-	within := func(a, b *gap) bool { return a.MinTime >= b.MinTime-maxDistance && a.MaxTime <= b.MaxTime+maxDistance }
+// batch returns a gap of the model, and those of other clusters that begin at about the same time. The model computes
+// the whole fleet for any of them. The batch ends at last, where another gap begins or one of these ends, so that no
+// step is computed twice, and no cluster is replaced far beyond its gap.
+func (s *schedule) batch(g *gap) (list []*gap, last int64) {
+	last = g.MaxTime + maxDistance
+	coversAll := g.Cluster == ""
 	for _, o := range s.gaps {
-		// A shorter gap joins only if g covers all clusters anyway. Its cluster would be replaced over all of g's range.
-		fits := within(o, g) && (g.Cluster == "" || within(g, o))
-		if o.kind() == g.kind() && fits {
+		switch {
+		case o.kind() != g.kind() || o.MinTime < g.MinTime-maxDistance:
+		case coversAll && o.MinTime <= g.MaxTime:
 			list = append(list, o)
+		case o.MinTime <= g.MinTime+maxDistance:
+			list = append(list, o)
+			last = min(last, o.MaxTime+maxDistance)
+		default:
+			last = min(last, o.MinTime-1)
 		}
 	}
-	return list
+	return list, max(last, g.MinTime)
 }
 
 // finish puts back what a job has left of its gaps.
 func (s *schedule) finish(j *job, now time.Time) {
 	s.running = slices.DeleteFunc(s.running, func(g *gap) bool { return slices.Contains(j.gaps, g) })
+	if j.written.From < j.written.To { // To the rules that have read them, new results are late samples.
+		for _, output := range s.outputsOf(j.gaps[0]) {
+			s.addChecks(output, j.written, now.UnixMilli(), now)
+		}
+	}
 	for _, g := range j.gaps {
 		// The steps before j.next are done. If that empties the gap, addGap drops it.
 		g.MinTime = max(g.MinTime, j.next)
@@ -320,7 +419,7 @@ func (s *schedule) finish(j *job, now time.Time) {
 		} else {
 			g.failures = max(g.failures-1, 0)
 		}
-		if j.staleUntil != 0 {
+		if j.staleUntil != 0 && g.MinTime == j.next { // A later gap of the batch has not been reached yet.
 			g.followState(j, now)
 		}
 		caughtUp := j.next > j.horizon-j.group.Interval.Milliseconds()
@@ -338,7 +437,7 @@ func (s *schedule) finish(j *job, now time.Time) {
 // state than was recorded, so the later results, up to j.staleUntil, are wrong too. The gap keeps growing until the
 // states agree, or until it is within the FollowWindow of live evaluation, which then rewinds to adopt the new state.
 func (g *gap) followState(j *job, now time.Time) {
-	window := j.model.FollowWindow.Milliseconds()
+	window := j.rules.Model.FollowWindow.Milliseconds()
 	nearLive := j.horizon - window
 	end := now.UnixMilli()
 	if j.staleUntil < nearLive { // The stale results end in the past, as imported history does, which must not grow.

@@ -3,6 +3,7 @@ package recompute
 import (
 	"context"
 	"errors"
+	"maps"
 	"math"
 	"slices"
 	"sync"
@@ -28,6 +29,10 @@ type worker struct {
 	schedule schedule
 	jobs     [numGapKinds]*job
 
+	// A claim is taken in only after claimWait, because its distributor normally replaces it with a report before.
+	claimWait time.Duration
+	claims    map[string]time.Time // When each of the waiting ones was first seen.
+
 	objects []string // The objects of the queue whose entries are in the schedule.
 	changed bool     // The schedule has changed since it was last saved.
 	notes   []Note   // Notes that have yet to be saved.
@@ -39,15 +44,16 @@ type job struct {
 	block.TimeRange
 	gaps    []*gap
 	group   rules.Group // With only the rules to compute.
-	model   *Model      // See Rules.
-	horizon int64       // The time (Unix ms) that live evaluation has certainly reached.
+	version string      // The fingerprint of the whole group.
+	rules   Rules
+	horizon int64 // The time (Unix ms) that live evaluation has certainly reached.
 	cancel  context.CancelFunc
-	loadErr error // See Rules.
 
 	// The outcome.
-	next       int64         // The steps before it are done.
-	staleUntil int64         // Unless 0, the job has made the later results up to this step outdated; see Part.
-	interval   time.Duration // That of the steps of the GPU model that the job has replaced.
+	next       int64           // The steps before it are done.
+	staleUntil int64           // Unless 0, the job has made the later results up to this step outdated; see Part.
+	interval   time.Duration   // That of the steps of the GPU model that the job has replaced.
+	written    block.TimeRange // The steps that have new results.
 	notes      []Note
 	err        error
 }
@@ -69,7 +75,7 @@ func (w *worker) run(ctx context.Context, owns func() bool) {
 			err := errors.Join(w.read(ctx), w.save(ctx))
 			w.host.Fail(ctx, "recompute", "failed to update the queue of late samples", err, "tenant", w.tenant)
 			// Any remaining gap is in one of w.objects. Senders are tracked only in memory, so the worker must outlast them.
-			idle := len(w.objects) == 0 && len(w.notes) == 0 && len(w.schedule.senders) == 0
+			idle := len(w.objects) == 0 && len(w.claims) == 0 && len(w.notes) == 0 && len(w.schedule.senders) == 0
 			if err == nil && idle {
 				return
 			}
@@ -96,8 +102,12 @@ func (w *worker) setGauge(n int) {
 func (w *worker) read(ctx context.Context) error {
 	w.schedule.expireSenders(w.host.Now())
 	queues, err := late.List(ctx, w.host.Bucket, w.tenant)
-	if err != nil || len(queues) == 0 {
+	if err != nil {
 		return err
+	}
+	maps.DeleteFunc(w.claims, func(name string, _ time.Time) bool { return !slices.Contains(queues[w.tenant], name) })
+	if len(queues) == 0 {
+		return nil
 	}
 	current, err := w.source(ctx, w.tenant)
 	if err != nil {
@@ -121,6 +131,9 @@ func (w *worker) read(ctx context.Context) error {
 			return err
 		}
 		w.host.Fail(ctx, "recompute", "ignoring late samples", err)
+		if entries.Claim && !w.hasOutwaited(name) {
+			continue
+		}
 		w.schedule.add(entries, w.host.Now())
 		w.objects = append(w.objects, name)
 		w.changed = true
@@ -128,12 +141,21 @@ func (w *worker) read(ctx context.Context) error {
 	return nil
 }
 
+// hasOutwaited reports whether a claim has been in the queue for claimWait.
+func (w *worker) hasOutwaited(name string) bool {
+	now := w.host.Now()
+	if _, seen := w.claims[name]; !seen {
+		w.claims[name] = now
+	}
+	return now.Sub(w.claims[name]).Abs() >= w.claimWait
+}
+
 // save replaces the objects that have been read with one that holds the remaining gaps.
 func (w *worker) save(ctx context.Context) error {
 	if !w.changed && len(w.notes) == 0 {
 		return nil
 	}
-	err := w.Notes.add(ctx, w.tenant, append(w.schedule.laggingSenders(), w.notes...))
+	err := w.Notes.add(ctx, w.tenant, w.schedule.Rules, append(w.schedule.laggingSenders(), w.notes...))
 	w.host.Fail(ctx, "recompute", "failed to save notes", err, "tenant", w.tenant)
 	if err != nil && len(w.notes) > 0 { // Until its note is stored, a skipped gap must survive a crash in the queue.
 		return nil
@@ -174,19 +196,20 @@ func (w *worker) nextJob(ctx context.Context, kind gapKind) (work func()) {
 		return nil
 	}
 
-	gaps := s.take(kind, now)
+	gaps, last := s.take(kind, now)
 	if len(gaps) == 0 {
 		return nil
 	}
 	first := gaps[0]
-	j := &job{gaps: gaps, model: s.Model, horizon: s.horizon(first, now), loadErr: s.LoadErr}
+	j := &job{gaps: gaps, rules: s.Rules, horizon: s.horizon(first, now)}
 	if group := s.Groups[first.Group]; group != nil {
 		j.group = *group
+		j.version = group.Fingerprint()
 	}
 	j.group.Rules = s.rulesOf(first)
 	j.From = first.MinTime
 	for _, g := range gaps {
-		due := block.Inclusive(g.MinTime, min(g.MaxTime, j.horizon))
+		due := block.Inclusive(g.MinTime, min(g.MaxTime, last, j.horizon))
 		j.From = min(j.From, due.From)
 		j.To = max(j.To, due.To)
 	}
@@ -208,8 +231,8 @@ func (w *worker) compute(ctx context.Context, j *job) error {
 	g := j.gaps[0]
 	groupExists := j.group.Name != ""
 	switch {
-	case !groupExists && j.loadErr != nil: // The group may only have failed to load, so its gap must stay.
-		return j.loadErr
+	case !groupExists && j.rules.LoadErr != nil: // The group may only have failed to load, so its gap must stay.
+		return j.rules.LoadErr
 	case len(j.group.Rules) == 0:
 		// The group was changed or deleted. A version that is merely new to this ruler is assumed to have arrived
 		// during the minimum wait of schedule.isDue.
@@ -221,6 +244,8 @@ func (w *worker) compute(ctx context.Context, j *job) error {
 		return nil
 	case g.kind() == ruleGap:
 		return w.fill(ctx, j)
+	case g.kind() == checkGap:
+		return w.check(ctx, j)
 	case g.kind() == modelGap:
 		return w.correct(ctx, j)
 	}
@@ -232,6 +257,9 @@ func (w *worker) finish(ctx context.Context, kind gapKind) {
 	w.host.Fail(ctx, "recompute", "failed to compute past steps, will retry", j.err,
 		"tenant", w.tenant, "group", j.group.Name, "from", cliutil.Time(j.From))
 	for _, n := range j.notes {
+		if n.Rule != "" {
+			n.Reason.Detail = n.Rule + " ran ahead of its inputs; see varve rules"
+		}
 		w.host.Logger.Warn("leaving past steps as they are", "tenant", w.tenant, "group", j.group.Name,
 			"from", cliutil.Time(n.MinTime), "to", cliutil.Time(n.MaxTime), "reason", n.Reason.String())
 	}

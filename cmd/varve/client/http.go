@@ -92,7 +92,15 @@ func (f *serverFlags) do(
 func (f *serverFlags) call(
 	ctx context.Context, endpoint string, params url.Values, header http.Header, body []byte,
 ) (io.ReadCloser, error) {
-	resp, err := f.do(ctx, http.MethodPost, endpoint, params, header, body)
+	return successBody(f.do(ctx, http.MethodPost, endpoint, params, header, body))
+}
+
+// get is like call for a GET request.
+func (f *serverFlags) get(ctx context.Context, endpoint string, params url.Values) (io.ReadCloser, error) {
+	return successBody(f.do(ctx, http.MethodGet, endpoint, params, nil, nil))
+}
+
+func successBody(resp *http.Response, err error) (io.ReadCloser, error) {
 	if err != nil {
 		return nil, err
 	}

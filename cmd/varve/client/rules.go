@@ -24,9 +24,38 @@ import (
 )
 
 type rulesCmd struct {
+	Status   rulesStatusCmd   `cmd:"" default:"withargs" help:"Name the recording rules that ran ahead of their inputs, and the backfills that mend them. This is the default."`
 	Check    rulesCheckCmd    `cmd:"" help:"Validate rule files."`
 	Backtest rulesBacktestCmd `cmd:"" help:"Report when alerts would have fired in the past. Writes nothing."`
 	Backfill rulesBackfillCmd `cmd:"" help:"Compute recording rules over the past, at the steps that have no results."`
+}
+
+type rulesStatusCmd struct {
+	formatFlag
+	serverFlags
+}
+
+func (c *rulesStatusCmd) Run(e cli.Env) error {
+	// No group has an empty name, so the response omits them all.
+	response, err := decode[struct{ Outdated []recompute.Outdated }](
+		c.get(e.Ctx, "rules", url.Values{"rule_group[]": {""}}))
+	if err != nil {
+		return err
+	}
+	for _, warning := range response.Warnings {
+		fmt.Fprintln(e.Stderr, "Warning:", warning)
+	}
+	list := response.Data.Outdated
+	if c.wantsJSON() {
+		return json.NewEncoder(e.Stdout).Encode(append([]recompute.Outdated{}, list...))
+	}
+	if len(list) == 0 {
+		fmt.Fprintln(e.Stdout, "No recording rule is known to have run ahead of its inputs.")
+	}
+	for _, o := range list {
+		fmt.Fprintf(e.Stdout, "%s\n    %s%s\n", cliutil.Printable(o.Summary), o.Command, c.connectionFlags())
+	}
+	return nil
 }
 
 type rulesCheckCmd struct {
@@ -95,7 +124,7 @@ func (c *replayFlags) replay(
 	// The server gets from and to as the user gave them. start and end are only for the caller's report.
 	start = time.UnixMilli(from).UTC()
 	end = time.UnixMilli(min(to, e.Now().UnixMilli())).UTC()
-	if c.File == "" && !c.GPU {
+	if c.File == "" && !c.GPU && !params.Has("rule") {
 		return start, end, errors.New("expected a rule file, --gpu, or both")
 	}
 	var content []byte
@@ -225,6 +254,8 @@ type rulesBackfillCmd struct {
 	DryRun  bool `help:"Only print the series that would be written or replaced."`
 	Replace bool `help:"Delete the stored series that have a rule's name and static labels, whoever wrote them, and record every step again. \"varve bucket undo\" reverses it. The server must run with --web.enable-admin-api."`
 
+	Rule []string `sep:"none" placeholder:"METRIC" help:"Instead of a file, use the server's rules that record this metric. Can be repeated."`
+
 	replayFlags
 }
 
@@ -257,6 +288,9 @@ func (c *rulesBackfillCmd) Run(e cli.Env) error {
 		heading = "Series to replace"
 	}
 	params := url.Values{"dry_run": {strconv.FormatBool(c.DryRun)}, "replace": {strconv.FormatBool(c.Replace)}}
+	for _, metric := range c.Rule {
+		params.Add("rule", metric)
+	}
 	_, _, err := c.replay(e, "backfill", params, func(event api.Event) {
 		if event.Series != nil && (c.DryRun || c.Replace) {
 			fmt.Fprintf(e.Stdout, "%s, %s\n", heading, strings.Join(event.Series, "\n  "))

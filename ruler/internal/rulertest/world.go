@@ -71,6 +71,7 @@ type World struct {
 	series    map[string]map[string]*promql.Series // By tenant and labels.
 	members   map[string]*Member                   // As gossip reports them.
 	Loaded    map[string]bool                      // The blocks whose samples are in series.
+	Replaced  time.Duration                        // The total length of their time ranges.
 	Files     map[string][]byte
 	receivers map[string]*Receiver // By address.
 }
@@ -199,6 +200,7 @@ func (w *World) remove(tenant string, m *block.Manifest) (known bool) {
 	w.Loaded[m.Name()] = true
 	// Only a backfill writes blocks here, each with one replacement.
 	t := m.Replacements[0].Tombstone()
+	w.Replaced += time.Duration(t.To-t.From) * time.Millisecond
 	for _, s := range w.series[tenant] {
 		if t.Matches(s.Metric.Get) {
 			s.Floats = slices.DeleteFunc(s.Floats, func(p promql.FPoint) bool { return t.From <= p.T && p.T < t.To })
@@ -519,6 +521,7 @@ type Shown struct {
 		Groups         []shownGroup
 		GroupNextToken string
 		Problems       []struct{ Summary, Fix string }
+		Outdated       []recompute.Outdated
 		Alerts         []ShownAlert
 	}
 }

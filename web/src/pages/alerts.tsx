@@ -6,6 +6,7 @@ import { NoRows } from "../components/lists";
 import { ExternalNote, SilenceNote, SilenceOf, targetName } from "../components/silences";
 import { Table } from "../components/table";
 import { type Labels, useLoad, useSession } from "../lib/api";
+import { command } from "../lib/failures";
 import { compareText, format, formatSpan, plural } from "../lib/format";
 import { graphLink } from "../lib/links";
 import { min } from "../lib/math";
@@ -13,7 +14,7 @@ import { bySeverity, faultName, firingAlerts, severities, severityOf, subjectOf 
 import { type Runbook, runbookLink, useRunbook } from "../lib/runbook";
 import { useSilences } from "../lib/silences";
 import { formatDuration, parseTime, useNow } from "../lib/time";
-import { choice, href, setParams } from "../lib/url";
+import { baseURL, choice, href, setParams } from "../lib/url";
 import { Backtest } from "./backtest";
 import { History } from "./history";
 
@@ -44,6 +45,12 @@ interface Group {
   evaluationTime: number;
   gaps?: string[];
   rules: Rule[];
+}
+
+/** Results of recording rules that ran ahead of their inputs; see ruler/recompute. */
+interface Outdated {
+  summary: string;
+  command: string;
 }
 
 const tabs = { active: "Active", silences: "Silences", history: "History", rules: "Rules", backtest: "Backtest" };
@@ -150,15 +157,33 @@ function TeamAlerts() {
   );
 }
 
+function OutdatedResults({ list }: { list: Outdated[] }) {
+  return (
+    <Card title="Outdated results">
+      {list.map((o) => (
+        <>
+          <Notice tone="warning">{o.summary}</Notice>
+          <pre class="command">{command(o.command, { url: baseURL() })}</pre>
+        </>
+      ))}
+    </Card>
+  );
+}
+
 const RunbookContext = createContext<Runbook | undefined>(undefined);
 
 function Current({ tab }: { tab: "active" | "rules" }) {
   const now = useNow(30);
-  const load = useLoad((api) => api.get<{ groups: Group[] }>("rules"), [now]);
+  const load = useLoad((api) => api.get<{ groups: Group[]; outdated?: Outdated[] }>("rules"), [now]);
   return (
     <RunbookContext value={useRunbook().data}>
       <Loaded load={load} what="the rules and alerts">
-        {({ groups }) => (tab === "active" ? <Active groups={groups} now={now} /> : <Rules groups={groups} />)}
+        {({ groups, outdated }) => (
+          <>
+            {tab === "rules" && outdated && <OutdatedResults list={outdated} />}
+            {tab === "active" ? <Active groups={groups} now={now} /> : <Rules groups={groups} />}
+          </>
+        )}
       </Loaded>
     </RunbookContext>
   );

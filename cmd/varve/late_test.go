@@ -1,0 +1,106 @@
+package main
+
+import (
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/cmd/varve/cli"
+	"github.com/varvedb/varve/pkg/httpapi"
+	"github.com/varvedb/varve/ruler/groups"
+	"github.com/varvedb/varve/ruler/live"
+)
+
+// pasted returns the arguments of the command that ends some output, as a shell reads them.
+func pasted(t *testing.T, output string) []string {
+	t.Helper()
+	line := regexp.MustCompile(`varve (.*)\n$`).FindStringSubmatch(output)
+	require.NotNil(t, line, output)
+	split, err := exec.CommandContext(t.Context(), "sh", "-c", `printf '%s\n' `+line[1]).Output()
+	require.NoError(t, err, output)
+	return strings.Split(strings.TrimSuffix(string(split), "\n"), "\n")
+}
+
+func TestBacklogIsBilledAfterAKill(t *testing.T) {
+	t.Parallel()
+	s := newSimulation(t, 0, append(gpuModelFlags, "--gpu.expiry=1h")...)
+	from := s.now.Add(-3 * time.Hour)
+	var backlog []pastSeries
+	for _, id := range []string{"0", "1", "2", "3"} {
+		selector := `DCGM_FI_DEV_GPU_UTIL{UUID="` + id + `",gpu="` + id + `",Hostname="n",namespace="team",pod="p"}`
+		backlog = append(backlog, pastSeries{selector, from, from.Add(2 * time.Hour)})
+	}
+	s.sendSeries(backlog...)
+	s.bucket.crashAt.Store(1) // As after a kill, nothing more reaches the bucket.
+	s.restart()
+	s.settle()
+	const hours = `sum(sum_over_time(varve:ledger_gpu_seconds{team="team"}[1h])) / 3600`
+	s.requireValues("4", hours, from.Add(90*time.Minute))
+}
+
+func TestPrintedBackfillMendsARuleThatRanAhead(t *testing.T) {
+	t.Parallel()
+	const name = "-o'neil(lab)"
+	dir := t.TempDir()
+	require.NoError(t, os.Mkdir(filepath.Join(dir, name), 0o777))
+	file := ruleFile("c:rate", "rate(c[2m]) or vector(0)")
+	require.NoError(t, os.WriteFile(filepath.Join(dir, name, "f.yml"), []byte(file), 0o666))
+	s := newSimulation(t, 0, "--rules.dir="+dir, "--rules.poll-interval=60ms", "--tenant.default="+name)
+	start := s.now
+	send := func(from, to time.Time) { s.mustSend(from, to, 120, "__name__", "c") } // It rises by 2 a second.
+	advanceTo := func(now time.Time) {
+		s.restartAt(now) // A running ruler would sleep until its next step.
+		step := now.Add(-time.Minute).Truncate(time.Minute).UnixMilli()
+		id := groups.ID(name, "f.yml", "c:rate")
+		require.EventuallyWithT(t, func(c *assert.CollectT) {
+			evaluated, err := live.EvaluatedRange(t.Context(), s.server.bucket, id)
+			assert.NoError(c, err)
+			assert.Greater(c, evaluated.To, step)
+		}, time.Minute, 20*time.Millisecond)
+	}
+	send(start.Add(-10*time.Minute), start)
+	for minute := range 5 {
+		advanceTo(start.Add(time.Duration(minute)*time.Minute + 30*time.Second))
+	}
+	send(start, s.now)
+	s.settle()
+	s.restart()
+
+	silence := start.Add(2 * time.Minute)
+	s.requireValues("0", "c:rate", silence)
+	out, err := s.client("rules")
+	require.NoError(t, err)
+	require.Regexp(t, `^From \S+ \S+ to \S+ 22:03:00 UTC, c:rate ran ahead`, out)
+	env := cli.Env{Ctx: t.Context(), Stdout: io.Discard, Stderr: io.Discard, Now: s.readClock}
+	require.NoError(t, run(env, pasted(t, out)))
+	s.requireValues("2", "c:rate", silence)
+	out, err = s.client("rules")
+	require.NoError(t, err)
+	require.Contains(t, out, "No recording rule")
+
+	_, err = s.client("rules", "backfill", "--start=-1d", "--rule=typo")
+	require.ErrorContains(t, err, `records "typo"`)
+}
+
+func TestHintOfBillingCloseCanBePasted(t *testing.T) {
+	t.Parallel()
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		httpapi.WriteData(w, struct{}{})
+	}))
+	defer server.Close()
+	flags := []string{"--tenant=o'neil(lab)", "--url=" + server.URL}
+	var out strings.Builder
+	env := cli.Env{Ctx: t.Context(), Stdout: &out, Stderr: io.Discard, Now: time.Now}
+	require.NoError(t, run(env, append([]string{"billing", "close", "2026-11"}, flags...)))
+	require.Equal(t, append([]string{"capacity", "--all", "--range=2026-11"}, flags...), pasted(t, out.String()))
+}
