@@ -15,7 +15,7 @@ import (
 	"github.com/varvedb/varve/ruler/internal/rulertest"
 )
 
-// A replay reaches the ruler as many reports, which need not merge into one gap. Every part of it changes the state that
+// A replay reaches the ruler as many reports, which need not merge into one gap. Each part changes the state that
 // the model carries into the later parts.
 func TestReplayIsComputedAboutOnce(t *testing.T) {
 	const (

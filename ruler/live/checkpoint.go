@@ -122,7 +122,7 @@ func (r *Runner) restore(ctx context.Context) {
 	r.outbox.Restore(r.evaluator.States)
 }
 
-// EvaluatedRange returns the range from the first to the last step of the group with the given ID, as of its checkpoint.
+// EvaluatedRange returns the range from the first to the last step of a group, as of its checkpoint.
 // It is empty if there is none.
 func EvaluatedRange(ctx context.Context, bkt objstore.Bucket, id string) (block.TimeRange, error) {
 	data, err := host.ReadObject(ctx, bkt, checkpointPrefix+id, maxCheckpointBytes)
