@@ -25,8 +25,11 @@ after(() => Promise.all([browser.close(), varve.stop()]));
 uiTest("a rule is named until its backfill has run", { path: "alerts?tab=rules", token: "" }, async (page) => {
   await shows(page.locator("main"), /From .* to .* UTC, total ran ahead of some inputs/);
   const command = await page.locator("pre.command").innerText();
+  const [{ start }] = (await get("rules")).outdated;
+  const recorded = async () => (await get(`query?query=total&time=${start}`)).result[0].value[1];
+  assert.equal(await recorded(), "0");
   execSync(command, { env: { PATH: dirname(VARVE) }, stdio: "pipe" });
-  assert.equal((await get("query?query=min_over_time(total[1h])")).result[0].value[1], "2");
+  assert.equal(await recorded(), "2");
 
   await page.reload();
   await settled(page);
