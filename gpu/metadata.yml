@@ -12,7 +12,7 @@ gpu_model_timestamp_seconds: Time of the last evaluation of the GPU model.
 gpu_model_reporting_gpus: GPUs that report.
 gpu_model_skipped_series: Series of GPU exporters that identify no GPU, or of which one GPU has too many.
 gpu_model_unmatched_series: Series of training jobs and inference servers that match no workload.
-gpu_model_failed_reads: Queries of the tenant's own sources that failed.
+gpu_model_failed_reads: Queries of sources that failed or left out series.
 ha_partners: Is 1 if another server scrapes a server's targets, as in an HA pair, and otherwise 0.
 gpu_model_job_host_timestamp_seconds: When a set of pods last ran a Slurm job.
 gpu_model_power_limit_watts: Highest power limit among the GPUs of a model.

@@ -3,6 +3,7 @@ package gpu
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"time"
@@ -73,6 +74,9 @@ func (r *Recorder) Record(
 		}
 	}
 	active, err := r.advance(ctx, query, steps)
+	if errors.Is(err, errTooManySteps) {
+		return r.recordHalves(ctx, query, steps, write)
+	}
 	if err != nil {
 		return false, err
 	}
@@ -81,6 +85,22 @@ func (r *Recorder) Record(
 		r.chainedSince = steps.End + 1
 	}
 	return active, err
+}
+
+// errTooManySteps means that several steps have more series together than a read may keep. The pipeline is unchanged.
+var errTooManySteps = errors.New("too many series for these steps at once")
+
+// recordHalves keeps the churn of a long time range from counting as a flood, which only a single step can have.
+func (r *Recorder) recordHalves(
+	ctx context.Context, query rules.QueryFunc, steps rules.Steps, write output.WriteFunc,
+) (bool, error) {
+	early, late := steps.Halves()
+	active, err := r.Record(ctx, query, early, write)
+	if err != nil {
+		return active, err
+	}
+	lateActive, err := r.Record(ctx, query, late, write)
+	return active || lateActive, err
 }
 
 // advance runs the pipeline, and leaves its results in r.out.
@@ -106,6 +126,9 @@ func (r *Recorder) advance(ctx context.Context, query rules.QueryFunc, steps rul
 		if err := r.scanner.ReadSightings(ctx, query, in); err != nil {
 			return false, err
 		}
+	}
+	if r.scanner.IsFlooded() && steps.Len() > 1 {
+		return false, errTooManySteps
 	}
 	p.run(in, decided, r.out)
 	active = r.out.Time >= steps.Start // The pipeline advances the output's time only at the steps that it records.

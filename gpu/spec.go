@@ -151,7 +151,7 @@ func (s *Spec) AddTo(replay *rules.Replay) *Recorder {
 	r := NewRecorder(s, Options{MaxBytes: replay.MaxBytes})
 	next := func(ctx context.Context, query rules.QueryFunc, steps rules.Steps) (m promql.Matrix, _ bool, _ error) {
 		active, err := r.Record(ctx, query, steps, appendTo(&m))
-		return m, active, err
+		return rules.Concat(m, nil), active, err // Record may write a series in several parts.
 	}
 	replay.Groups = append(slices.Clip(replay.Groups), s.Group)
 	replay.Feed = &rules.Feed{Output: s.Output, Group: s.Group, Next: next}

@@ -11,7 +11,10 @@ import (
 // The series limit applies to active series. Inactive series stay in the head until they are cut or evicted, but
 // do not count. A series is inactive if it is stale or idle. The head counts the stale series, which end in a staleness
 // marker. Idle series simply stopped receiving samples, because the client was killed or, as with OTLP, sends no
-// markers. Counting idle series takes a scan of the head, so it is only done for a tenant at its limit.
+// markers. Finding idle series takes a scan of the head, so it is only done for a tenant at its limit.
+//
+// INVARIANT: A series becomes active only under limiter.createMu, and if the limit has room for it. That holds for an
+// inactive series that returns as it does for a new one, because another may have taken its place.
 
 // seriesIdleTimeout is how long a series stays active after its last sample. It matches PromQL's default lookback.
 const seriesIdleTimeout = 5 * time.Minute
@@ -24,9 +27,9 @@ type idleCountCache struct {
 	count  atomic.Pointer[idleCount]
 }
 
-// idleCount is the number of idle series that are not also stale.
+// idleCount describes a scan for idle series. The head counts those that the scan has marked.
 type idleCount struct {
-	series  uint64
+	moved   uint64 // An estimate of the idle series in slots that have moved away, which are not marked.
 	expires time.Time
 	// The conditions of the scan.
 	cutoff     int64 // See idleCutoff.
@@ -47,13 +50,13 @@ func (l *limiter) idleCountOutdated(newest int64) bool {
 	return cutoffAdvanced || manyCreated
 }
 
-// activeSeries returns an estimate of the number of active series in the head. Unless idleCounted is set, it includes
-// the idle ones.
+// activeSeries returns the number of active series in the head. Unless idleCounted is set, it may include idle ones.
 func (l *limiter) activeSeries() (active int, idleCounted bool) {
+	// A cut lowers both numbers. In this order, the result can only be too high meanwhile.
 	total := l.head.NumSeries()
-	inactive := l.head.NumStaleSeries()
+	inactive := l.head.NumInactiveSeries()
 	if idle := l.idle.count.Load(); idle != nil && l.now().Before(idle.expires) {
-		inactive += idle.series
+		inactive += idle.moved
 		idleCounted = true
 	}
 	return int(total - min(total, inactive)), idleCounted
@@ -77,20 +80,19 @@ func (l *limiter) updateIdleCount(newest int64) {
 	owned, inCluster := l.slots.Owned()
 	var idle, moved uint64
 	for s := range l.head.AllSeries() {
-		last, stale := s.Last()
 		switch {
 		case inCluster && !owned.Has(l.slots.OfSeries(l.tenant, s)):
 			// The slot's new owner receives the samples now, so this head cannot tell whether the series is idle.
 			moved++
-		case last < count.cutoff && !stale:
+		case l.head.MarkIdle(s, count.cutoff):
 			idle++
 		}
 	}
 
 	if moved < count.headSeries {
 		// Extrapolate to the whole head, to be comparable with the number of stale series. If 200 of 1,000
-		// series have moved, and 80 of the other 800 are idle, the result is 100.
-		count.series = idle * count.headSeries / (count.headSeries - moved)
+		// series have moved, and 80 of the other 800 are idle, so are 20 of the 200.
+		count.moved = idle * moved / (count.headSeries - moved)
 	}
 	l.idle.count.Store(count)
 }

@@ -3,6 +3,7 @@ package ingester
 import (
 	"fmt"
 	"math"
+	"math/rand/v2"
 	"testing"
 	"time"
 
@@ -216,4 +217,79 @@ func BenchmarkUpdateIdleCount(b *testing.B) {
 		tenant.limiter.updateIdleCount(math.MaxInt64)
 	}
 	b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N)/n, "ns/series")
+}
+
+// countActive counts the series whose last sample is no stale marker, and has a time from since on.
+func (ti *testIngester) countActive(since int64) (n int) {
+	for s := range ti.head("a").db.AllSeries() {
+		if last, stale := s.Last(); !stale && last >= since {
+			n++
+		}
+	}
+	return n
+}
+
+// When a flood stops, its sender also writes stale markers for the series that were refused, which enter the head.
+func TestFloodThatStartsAgainStaysWithinLimit(t *testing.T) {
+	t.Parallel()
+	ti := newTestIngester(t, func(c *Config) { c.Limits = maxSeries(1100) })
+	require.Zero(t, ti.appendLimited(new(batch).gpus("fleet", 0, 1090, 0)))
+	require.Equal(t, 1990, ti.appendLimited(new(batch).gpus("flood", 0, 2000, 0)))
+	for from := 0; from < 2000; from += 500 {
+		ti.waitForWork("a")
+		ti.append("a", new(batch).staleGPUs("flood", from, from+500, 15*time.Second))
+		if from < 1500 {
+			ti.runEviction(t.Context())
+		}
+	}
+	ti.clock.advance(30 * time.Second)
+	ti.append("a", new(batch).gpus("flood", 0, 2000, 30*time.Second))
+	require.Equal(t, 1100, ti.countActive(at(0)))
+	require.Zero(t, ti.appendLimited(new(batch).gpus("fleet", 0, 1090, 30*time.Second)))
+}
+
+// Senders start, stop with and without stale markers, and return, between evictions and restarts.
+func TestActiveSeriesNeverExceedLimit(t *testing.T) {
+	t.Parallel()
+	const limit, senders = 50, 6
+	for seed := range uint64(scale(4, 40)) {
+		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
+			random := rand.New(rand.NewPCG(seed, 0))
+			ti := newTestIngester(t, func(c *Config) { c.Limits = maxSeries(limit) })
+			ti.append("a", new(batch).gpus("0", 0, 1, 0))
+			var elapsed time.Duration
+			most := 0
+			for step := range 120 {
+				pause := time.Duration(1+random.IntN(90)) * time.Second
+				elapsed += pause
+				ti.clock.advance(pause)
+				sender, size := fmt.Sprint(random.IntN(senders)), 1+random.IntN(limit)
+				switch action := random.IntN(20); {
+				case action == 0:
+					ti.restart()
+				case action == 1:
+					ti.runEviction(t.Context())
+				case action < 7:
+					ti.append("a", new(batch).staleGPUs(sender, 0, size, elapsed))
+				default:
+					ti.append("a", new(batch).gpus(sender, 0, size, elapsed))
+				}
+				active := ti.countActive(at(elapsed - seriesIdleTimeout))
+				require.LessOrEqual(t, active, limit, "step %d", step)
+				most = max(most, active)
+			}
+			require.Equal(t, limit, most, "the limit must be usable")
+		})
+	}
+}
+
+func TestPrioritySeriesReturnsAtLimit(t *testing.T) {
+	t.Parallel()
+	ti := newTestIngester(t, func(c *Config) { c.Limits, c.Priority = maxSeries(10), gpusFirst })
+	send := func(offset time.Duration, v float64) *batch {
+		return new(batch).floats(metric("gpu_xid"), sampleAt(offset, v)).floats(metric("app"), sampleAt(offset, v))
+	}
+	require.Zero(t, ti.appendLimited(send(0, staleNaN).gpus("flood", 0, 10, 0)))
+	require.Equal(t, 1, ti.appendLimited(send(time.Second, 79)))
+	require.Len(t, ti.readSeries("a", "gpu_xid"), 2)
 }

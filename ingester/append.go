@@ -29,9 +29,10 @@ type appendRequest struct {
 	window      sampleWindow
 	oldest      int64 // The oldest timestamp that may be stored.
 	backlogFull bool  // Late samples must wait for head checkpoints, cuts or uploads to catch up.
+	nearLimit   bool  // The batch may bring the tenant to its series limit.
 
-	// deferred holds the entry indexes of new series that exceed the series limit. They are retried last, because
-	// stale markers later in the batch may free capacity.
+	// deferred holds the entry indexes of new and inactive series that exceed the series limit. They are retried last,
+	// because stale markers later in the batch may free capacity.
 	deferred  []int
 	finalPass bool // The deferred entries are being retried.
 
@@ -63,6 +64,7 @@ func (a *batchAppender) recycle() {
 
 // begin starts appending to the head.
 func (a *batchAppender) begin() error {
+	a.nearLimit = a.head.limiter.atLimitWith(len(a.batch.Entries))
 	a.app.Begin(a.ctx, a.head.db)
 	// The watermark may have been raised since it was last checked. From here on, raising the watermark waits for the
 	// commit.
@@ -120,7 +122,8 @@ func (a *batchAppender) appendEntry(i int) error {
 		}
 		a.series = a.app.ByLabels(ls)
 	}
-	if a.series == nil && !a.finalPass && a.head.limiter.atLimit() {
+	needsRoom := a.series == nil || (a.nearLimit && a.series.IsInactive())
+	if needsRoom && !a.finalPass && a.head.limiter.atLimit() {
 		a.deferred = append(a.deferred, i)
 		return nil
 	}
@@ -143,7 +146,7 @@ func (a *batchAppender) appendEntry(i int) error {
 	return nil
 }
 
-// appendDeferred retries the new series that exceeded the series limit, which may have room by now. When labels change,
+// appendDeferred retries the series that exceeded the series limit, which may have room by now. When labels change,
 // as after a driver upgrade, a scrape has the new series first and the stale markers of the old ones last.
 func (a *batchAppender) appendDeferred() error {
 	if len(a.deferred) == 0 {
@@ -326,7 +329,15 @@ func (a *batchAppender) storeSample(s *head.Sample) (stored bool, _ error) {
 		}
 	}
 
-	outcome, err := a.app.Append(a.series, s)
+	outcome, err := a.app.AppendUnlessReviving(a.series, s)
+	if outcome == head.Withheld {
+		var refused *refusal
+		outcome, refused, err = a.head.limiter.revive(&a.app, a.series, a.labels(), s)
+		if refused != nil {
+			a.refuse(refused)
+			return false, nil
+		}
+	}
 	if err != nil {
 		return false, a.rejectOrFail(s, err)
 	}

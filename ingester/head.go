@@ -91,6 +91,9 @@ func (t *tenantDB) openHead(expected head.Inventory) (_ *tenantHead, err error) 
 	now := t.now()
 	h.lastWrite.Store(now.UnixMilli())
 	h.limiter.head = h.db
+	if h.limiter.atLimit() { // Idle series would otherwise look active, and could return without room.
+		h.limiter.updateIdleCount(h.newest())
+	}
 	h.scheduler = &scheduler{
 		ctx: t.ctx, cfg: t.cfg, db: h.db, limiter: h.limiter, memory: t.memory, now: t.now, log: t.log,
 		failures: t.metrics.headFailures, retain: t.retainForWork, checkFiles: h.checkFiles,

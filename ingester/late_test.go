@@ -210,13 +210,13 @@ func TestBacklogIsRetriedWithoutIdleCount(t *testing.T) {
 	})
 	ti.append("a", new(batch).floats(metric("live"), sampleAt(present, 1)))
 	ti.pauseWork("a")
-	ti.append("a", new(batch).floats(metric("x", "pod", "1"), sampleAt(present-time.Hour, 1)))
+	ti.append("a", new(batch).floats(metric("x", "pod", "1"), sampleAt(present, 1)))
 
 	discard.Store(&ti.head("a").limiter.idle)
 	next := new(batch).floats(metric("x", "pod", "2"), sampleAt(present-time.Hour, 1))
 	require.Equal(t, series.Unavailable, series.KindOf(ti.append("a", next).ShedErr))
 	discard.Store(nil)
-	require.Equal(t, 1, ti.append("a", next).Samples)
+	require.Equal(t, 1, countByReason(new(ti.append("a", next).Rejected))[series.ReasonSeriesLimit])
 }
 
 // A restart does not load the part of a backlog that is already in blocks.

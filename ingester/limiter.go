@@ -51,7 +51,7 @@ type limiter struct {
 	lastLimit      atomic.Int64 // The series limit at the last write, or 0 before the first.
 	limitLoweredAt atomic.Int64 // When a write first saw a lower series limit, in Unix ms.
 
-	createMu       sync.Mutex // Makes admitting and creating a series one step, and guards oversizedSince.
+	createMu       sync.Mutex // Makes admitting and activating a series one step, and guards oversizedSince.
 	oversizedSince time.Time  // When admit.HeadSize first refused a series, or zero.
 
 	mu         sync.Mutex // Guards the fields below. The head calls count under a lock, so never call the head with mu.
@@ -89,6 +89,22 @@ func (l *limiter) create(app *head.Appender, ls series.LabelBytes, sample *head.
 		return s, nil
 	}
 	return nil, refused
+}
+
+// revive appends a sample that makes an inactive series active again, or returns a refusal. ls has the series' labels.
+func (l *limiter) revive(
+	app *head.Appender, s *head.Series, ls series.LabelBytes, sample *head.Sample,
+) (head.Outcome, *refusal, error) {
+	l.createMu.Lock()
+	defer l.createMu.Unlock()
+	if t := l.seriesCounts(); t.AtLimit() && s.IsInactive() { // Another request may have just revived it.
+		returning := admit.Series{Class: l.classOf(s.Name().Metric), Ownership: l.ownership(ls, l.now())}
+		if d := admit.DecideReturn(returning, t); d.Verdict != admit.Accept {
+			return head.Withheld, &refusal{Decision: d, explain: func() error { return l.explain(d.Cause, "") }}, nil
+		}
+	}
+	outcome, err := app.Append(s, sample)
+	return outcome, nil, err
 }
 
 // admit returns no refusal if a new series may be created, and the allowance that the series needs for that, if any.
@@ -224,12 +240,15 @@ func (l *limiter) admitHistogram(sample *head.Sample) *refusal {
 
 // describe returns what the head holds, without the fields that only a decision on a series needs.
 func (l *limiter) describe() admit.Tenant {
-	t := admit.Tenant{
-		MaxSeries:  float64(l.maxSeries()),
-		Series:     int(l.head.NumSeries()),
-		LabelNames: l.head.NumLabelNames(),
-		Bytes:      l.tenantBytes(),
-	}
+	t := l.seriesCounts()
+	t.LabelNames = l.head.NumLabelNames()
+	t.Bytes = l.tenantBytes()
+	return t
+}
+
+// seriesCounts is like describe, but has only what the series limit goes by.
+func (l *limiter) seriesCounts() admit.Tenant {
+	t := admit.Tenant{MaxSeries: float64(l.maxSeries()), Series: int(l.head.NumSeries())}
 	t.Active, t.IdleCounted = l.activeSeries()
 	if t.MaxSeries > 0 {
 		t.MaxSeries *= l.limitFactor()
@@ -238,7 +257,17 @@ func (l *limiter) describe() admit.Tenant {
 }
 
 // atLimit reports whether the tenant has reached its series limit.
-func (l *limiter) atLimit() bool { return l.maxSeries() > 0 && l.describe().AtLimit() }
+func (l *limiter) atLimit() bool { return l.atLimitWith(0) }
+
+// atLimitWith reports whether the tenant would reach its series limit with n more active series.
+func (l *limiter) atLimitWith(n int) bool {
+	if l.maxSeries() == 0 {
+		return false
+	}
+	t := l.seriesCounts()
+	t.Active += n
+	return t.AtLimit()
+}
 
 // limitFactor returns the multiple of the series limit that applies to the whole head, or 0 if none applies. Series in
 // slots that have moved away must not count, and raising the limit by their number treats all kinds of series alike. If
@@ -256,7 +285,7 @@ func (l *limiter) limitFactor() float64 {
 }
 
 // ownedSeries returns the active series that this ingester counts toward the limit. It includes the idle series unless
-// they were counted recently, which happens only at the limit.
+// a scan has found them, which happens only at the limit.
 func (l *limiter) ownedSeries() float64 {
 	active, _ := l.activeSeries()
 	if owned, inCluster := l.slots.Owned(); inCluster {

@@ -56,3 +56,11 @@ func maxSharers(limit int64, roles gossip.Role) int {
 	}
 	return int(limit / (64 << 10))
 }
+
+// maxReadBytes bounds one read of the GPU model. A series takes about 1 KiB, which the reads of a source share.
+func maxReadBytes(limit int64, roles gossip.Role) int64 {
+	if roles&gossip.Ingester == 0 {
+		return limit / 5
+	}
+	return limit / 20
+}

@@ -139,6 +139,7 @@ func (f *serveCmd) rulerConfig(address string) ruler.Config {
 	model.Aliases = c.Aliases
 	model.Expiry = f.GPU.Expiry
 	model.MaxSharers = maxSharers(int64(f.MemoryLimit), f.roles)
+	model.MaxReadBytes = maxReadBytes(int64(f.MemoryLimit), f.roles)
 	model.TeamLabels = f.GPU.TeamLabels
 	model.UserLabels = f.GPU.UserLabels
 	model.RackLabels = f.GPU.RackLabels

@@ -371,7 +371,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The model cannot read all of the source {{ $labels.source }}.
-          action: Correct the source file. Until then, its GPUs lack readings or seem missing.
+          action: Correct the source file, or drop its runaway label. Until then, its GPUs lack readings or seem missing.
       # The series of these two alerts are in the ruler's memory, because a full store would refuse them.
       - alert: GPUInputsLost
         expr: group by (source, reason) (varve:gpu_model_lost_inputs)

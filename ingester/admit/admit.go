@@ -92,15 +92,21 @@ func Decide(s Series, t Tenant, m Memory) Decision {
 	return d // Priority never changes how a series is refused.
 }
 
+// DecideReturn decides whether a series that is in the head, but inactive, may become active again. That takes no
+// memory, so only the series limit applies. The caps of priority metrics count their inactive series already.
+func DecideReturn(s Series, t Tenant) Decision {
+	if s.Class != Ordinary || !t.limitStops(s.Ownership) {
+		return Decision{}
+	}
+	return t.refusalAtLimit()
+}
+
 func decideOrdinary(s Series, t Tenant, m Memory) Decision {
-	atLimit := t.limitStops(s.Ownership)
 	switch {
 	case t.lacksNamesFor(s):
 		return Decision{Reject, LabelNames}
-	case atLimit && t.IdleCounted:
-		return Decision{Reject, ActiveSeries}
-	case atLimit: // Some of the series may turn out to be idle.
-		return Decision{Retry, ActiveSeries}
+	case t.limitStops(s.Ownership):
+		return t.refusalAtLimit()
 	case m.waitsForStart(t):
 		return Decision{Retry, Start}
 	case m.Full && !m.hasReserveFor(t):

@@ -73,6 +73,13 @@ func (t Tenant) limitStops(o Ownership) bool {
 	}
 }
 
+func (t Tenant) refusalAtLimit() Decision {
+	if !t.IdleCounted { // Some of the series may turn out to be idle.
+		return Decision{Retry, ActiveSeries}
+	}
+	return Decision{Reject, ActiveSeries}
+}
+
 func (t Tenant) lacksNamesFor(s Series) bool { return s.HasNewName && t.LabelNames >= MaxLabelNames }
 
 // hasRoomFor reports whether a priority metric may have another series beyond the series limit.

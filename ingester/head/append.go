@@ -59,6 +59,7 @@ const (
 	InOrder   Outcome = iota // It is the newest of its series.
 	Late                     // Its series has a newer one.
 	Duplicate                // It was already there.
+	Withheld                 // It has not been stored; see AppendUnlessReviving.
 )
 
 // ConflictError means that a series has another value at the timestamp of a sample.
@@ -74,6 +75,21 @@ func (e *ConflictError) Error() string {
 func (a *Appender) Append(s *Series, sample *Sample) (Outcome, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	return a.appendLocked(s, sample)
+}
+
+// AppendUnlessReviving is like Append, but withholds a sample that would make a stale or idle series active again.
+func (a *Appender) AppendUnlessReviving(s *Series, sample *Sample) (Outcome, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	isInactive := s.stale || s.idle
+	if isInactive && sample.T > s.pace.Last && !sample.IsStale() && !a.head.staysIdle(s, sample) {
+		return Withheld, nil
+	}
+	return a.appendLocked(s, sample)
+}
+
+func (a *Appender) appendLocked(s *Series, sample *Sample) (Outcome, error) {
 	if value.IsStaleNaN(sample.V) {
 		convertStalenessMarker(sample, s.histogramEncoding())
 	}
@@ -143,7 +159,9 @@ func (a *Appender) store(s *Series, sample *Sample) (_ Outcome, inMemory bool, _
 	}
 	closedBytes := s.appendInOrder(sample, a.head.opts.ChunkRange)
 	s.setFreeUntil(freeUntil)
-	a.head.setStale(s, sample.IsStale())
+	if !a.head.staysIdle(s, sample) {
+		a.head.setStale(s, sample.IsStale())
+	}
 	a.added.add(buffered{times: Range{t, t}, bytes: int64(closedBytes)})
 	return InOrder, true, nil
 }

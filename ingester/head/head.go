@@ -87,6 +87,9 @@ type Head struct {
 
 	index    *seriesIndex
 	numStale atomic.Int64
+	numIdle  atomic.Int64
+	// idleBefore is the time of the last call to MarkIdle. Older samples leave a series idle.
+	idleBefore atomic.Int64
 
 	searchCache searchCache
 
@@ -208,6 +211,21 @@ func (h *Head) HasLabelName(name string) bool { return h.index.hasLabelName(name
 
 // NumStaleSeries returns the number of series that end in a stale marker.
 func (h *Head) NumStaleSeries() uint64 { return uint64(h.numStale.Load()) }
+
+// NumInactiveSeries returns the number of series that end in a stale marker, or that MarkIdle has marked.
+func (h *Head) NumInactiveSeries() uint64 { return uint64(h.numStale.Load() + h.numIdle.Load()) }
+
+// MarkIdle marks a series as idle if its last sample is before the given time, and is no stale marker. It reports
+// whether the series is idle. The mark lasts until a sample from that time on arrives, or the head is closed.
+func (h *Head) MarkIdle(s *Series, before int64) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.pace.Last < before && !s.stale && !s.removed {
+		h.idleBefore.Store(before)
+		h.setInactive(s, false, true)
+	}
+	return s.idle
+}
 
 // Err returns the error of a failed write or sync of the WAL. Memory may then have series that the WAL lacks, so
 // commits fail until a checkpoint has succeeded.

@@ -34,6 +34,7 @@ type Series struct {
 	stale       bool // The sample at pace.Last is a stale marker.
 	removed     bool // The series has left the head. Another series may have the same labels by now.
 	freeForever bool // See freeUntil.
+	idle        bool // See Head.MarkIdle.
 }
 
 // seriesExtra holds what few series need. A checkpoint frees it once it is empty.
@@ -58,6 +59,13 @@ func (s *Series) Last() (t int64, stale bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.pace.Last, s.stale
+}
+
+// IsInactive reports whether Head.NumInactiveSeries counts the series.
+func (s *Series) IsInactive() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.stale || s.idle
 }
 
 // Pace describes the newest samples that the series has in the head.
@@ -224,15 +232,29 @@ func (s *Series) seal(before, chunkRange int64) {
 	}
 }
 
-// setStale sets s.stale. The caller must hold s.mu.
+// setStale sets s.stale, and leaves the series not idle. The caller must hold s.mu.
 func (h *Head) setStale(s *Series, stale bool) {
-	if stale == s.stale {
-		return
+	if stale != s.stale || s.idle {
+		h.setInactive(s, stale, false)
 	}
-	s.stale = stale
-	if stale {
-		h.numStale.Add(1)
-	} else {
-		h.numStale.Add(-1)
+}
+
+// staysIdle reports whether a series is idle, and a sample is too old to change that. The caller must hold s.mu.
+func (h *Head) staysIdle(s *Series, sample *Sample) bool {
+	return s.idle && sample.T < h.idleBefore.Load() && !sample.IsStale()
+}
+
+// setInactive keeps the head's counts in step with a series. The caller must hold s.mu.
+func (h *Head) setInactive(s *Series, stale, idle bool) {
+	count := func(delta int64) {
+		if s.stale {
+			h.numStale.Add(delta)
+		}
+		if s.idle {
+			h.numIdle.Add(delta)
+		}
 	}
+	count(-1)
+	s.stale, s.idle = stale, idle
+	count(1)
 }
