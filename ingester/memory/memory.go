@@ -237,7 +237,9 @@ func (m *Monitor) heapExceeds(bytes int64) bool {
 	if withoutQueries > bytes || urgent {
 		m.opts.Queries.Drain(urgent, func() {
 			m.opts.CollectGarbage() // What queries have left in a sync.Pool survives one cycle.
-			_, withoutQueries = m.measureHeap()
+			live, withoutQueries = m.measureHeap()
+			// The GPU model's queries may still be running, and must not take the room of a new fault's series.
+			m.noteCollection(live - m.opts.Queries.Used())
 		})
 	}
 	return withoutQueries > bytes

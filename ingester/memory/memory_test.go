@@ -160,3 +160,16 @@ func TestQueriesGetWhatWritesLeave(t *testing.T) {
 		require.Equal(t, step.want, p.queries.Limit(), "%d live bytes", step.live)
 	}
 }
+
+func TestLevelOmitsQueriesThatOutlastADrain(t *testing.T) {
+	t.Parallel()
+	p := newFakeProcess()
+	p.FinishStart()
+	_, model, err := p.queries.Admit(budget.Routine(t.Context()), 1000)
+	require.NoError(t, err)
+	defer model.Close()
+	require.NoError(t, model.Reserve(200))
+	p.collect(920)
+	require.True(t, p.Full())
+	require.EqualValues(t, 720, p.State().Level)
+}
