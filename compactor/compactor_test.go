@@ -60,7 +60,7 @@ func newReplicatedEnv(t *testing.T, b *bucket.Client) *testEnv {
 	env := &testEnv{t: t, bucket: b, want: map[string]string{}}
 	for rangeIdx := range numRanges {
 		for replica := range 3 {
-			buildtest.Upload(t, b, tenant, blocktest.Write(t, func(app storage.AppenderV2) {
+			buildtest.UploadReplica(t, b, tenant, blocktest.Write(t, func(app storage.AppenderV2) {
 				for i := range 6 {
 					isHistogram := i == 5
 					ls := labels.FromStrings("__name__", "x", "gpu", fmt.Sprint(i))
