@@ -50,8 +50,6 @@ type Options struct {
 	Ingesters Ingesters
 	// Reload, if set, makes all queriers read the catalog of a tenant that is being erased, and clear their caches.
 	Reload func(ctx context.Context, tenant string) error
-	// QueryMemory, if set, returns the bytes that the running queries of the process have reserved.
-	QueryMemory func() int64
 	// Retention may return other rules at any time. A change restarts the undo window.
 	Retention  retention.Func
 	Logger     *slog.Logger
@@ -131,9 +129,6 @@ func New(cfg Config, opts Options) (*Compactor, error) {
 	}
 	if opts.ReplicaLabels == nil {
 		opts.ReplicaLabels = func(string) []string { return nil }
-	}
-	if opts.QueryMemory == nil {
-		opts.QueryMemory = func() int64 { return 0 }
 	}
 	if opts.Logger == nil {
 		opts.Logger = slog.New(slog.DiscardHandler)

@@ -1,6 +1,7 @@
 package compactor
 
 import (
+	"math"
 	"time"
 
 	"github.com/varvedb/varve/blocks/block"
@@ -33,7 +34,7 @@ type Config struct {
 	MinShards int
 	// MinFreeDisk is the number of bytes to leave free on the file system of Dir.
 	MinFreeDisk int64
-	// MemoryLimit is that of the process in bytes, or 0 for none. A job that would exceed it fails.
+	// MemoryLimit is that of the process in bytes, or 0 for none. It sizes the caches.
 	MemoryLimit int64
 }
 
@@ -52,6 +53,14 @@ func DefaultConfig(blockDuration time.Duration) Config {
 		Concurrency:          1,
 		MinFreeDisk:          256 << 20,
 	}
+}
+
+// cacheBytes returns the memory in which to cache the metadata of blocks.
+func (c Config) cacheBytes() int64 {
+	if c.MemoryLimit == 0 {
+		return math.MaxInt64
+	}
+	return c.MemoryLimit / 16
 }
 
 // Validate returns an error for the first invalid setting.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
 	"slices"
 	"time"
 
@@ -13,6 +14,7 @@ import (
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/mapped"
 )
 
 // holdBackLateSamples returns the merges that add no samples to a series whose raw samples have expired. Ingesters and
@@ -66,6 +68,12 @@ func (t *tenantView) isHeldByLateSamples(day *catalog.Period) bool {
 func (c *Compactor) findLateSamples(
 	ctx context.Context, t *tenantView, j mergeJob, downsampled []*block.Manifest,
 ) (found bool, err error) {
+	if err := os.MkdirAll(c.cfg.Dir, 0o777); err != nil {
+		return false, err
+	}
+	space := mapped.NewSpace(c.cfg.Dir)
+	defer space.Close(&err)
+
 	reader := c.newReader()
 	for i, m := range j.inputs {
 		// m is late if it has a series that retention has removed from another input, but whose aggregates remain.
@@ -75,7 +83,7 @@ func (c *Compactor) findLateSamples(
 		if len(others) == 0 {
 			continue
 		}
-		closed, err := reader.ClosedSeries(ctx, t.name, j.TimeRange, others, downsampled, t.replicaLabels)
+		closed, err := reader.ClosedSeries(ctx, space, t.name, j.TimeRange, others, downsampled, t.replicaLabels)
 		if err != nil {
 			return false, err
 		}

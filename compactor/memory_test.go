@@ -1,127 +1,152 @@
 package compactor
 
 import (
-	"bytes"
-	"fmt"
-	"log/slog"
+	"math"
 	"runtime"
+	"runtime/debug"
+	"slices"
+	"strconv"
 	"testing"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus/testutil"
 	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/storage"
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/build/buildtest"
-	"github.com/varvedb/varve/blocks/catalog"
-	"github.com/varvedb/varve/blocks/catalog/catalogtest"
-	"github.com/varvedb/varve/pkg/bucket/blocktest"
+	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/budget"
 )
 
 // These tests measure the heap, so they are not parallel.
 
-// uploadRunaway uploads a block for each of the first ranges of testDay, all of whose series are new and of one node.
-func (env *testEnv) uploadRunaway(tenant string, ranges, seriesPerRange, valueBytes int) {
-	for r := range ranges {
-		ts := testDay.Add(time.Duration(r) * 2 * time.Hour).UnixMilli()
-		buildtest.Upload(env.t, env.bucket, tenant, blocktest.Write(env.t, func(app storage.AppenderV2) {
-			for i := range seriesPerRange {
-				ls := labels.FromStrings("__name__", "x", "node", "n1", "request", fmt.Sprintf("%d-%0*d", r, valueBytes, i))
-				_, err := app.Append(0, ls, 0, ts, 1, nil, nil, storage.AppendV2Options{})
-				require.NoError(env.t, err)
-			}
-		}))
-	}
-}
+// runawayLimit is the smallest --memory.limit.
+const runawayLimit = 128 << 20
 
-// compactWithFullMemory compacts while the heap is at the limit, so that a shard gets only its granted share.
-func (env *testEnv) compactWithFullMemory(limit int64) (failures float64, log string) {
-	c := env.newCompactor(afterWait)
-	c.cfg.MemoryLimit = limit
-	var out bytes.Buffer
-	c.opts.Logger = slog.New(slog.NewTextHandler(&out, nil))
-	heads := make([]byte, limit)
-	runtime.GC()
-	for c.RunOnce(env.t.Context()) {
-	}
-	runtime.KeepAlive(heads)
-	return testutil.ToFloat64(c.metrics.failures), out.String()
-}
+const expireRunaway = `{__name__="runaway"} raw 1d, downsampled forever`
 
-func (env *testEnv) countLive(tenant string) (blocks int, samples int64) {
-	all, err := catalogtest.Raw(env.t.Context(), env.bucket, tenant)
-	require.NoError(env.t, err)
-	for _, m := range catalog.Live(all) {
-		blocks++
-		samples += m.Samples
-	}
-	return blocks, samples
-}
-
-// The day has 96 MB of label values, and the compactor 32 MiB.
-func TestLongLabelValuesAreNotHeldInMemory(t *testing.T) {
-	env := &testEnv{t: t, bucket: newMemBucket()}
-	env.uploadRunaway(tenant, 12, 1000, 8000)
-	failures, log := env.compactWithFullMemory(640 << 20)
-	require.Zero(t, failures, log)
-	blocks, samples := env.countLive(tenant)
-	require.Equal(t, 1, blocks)
-	require.EqualValues(t, 12_000, samples)
-}
-
-func TestJobThatExceedsMemoryIsRefused(t *testing.T) {
-	env := &testEnv{t: t, bucket: newMemBucket()}
-	env.uploadRunaway(tenant, 2, 20_000, 8)
-	env.uploadRunaway("spared", 2, 5, 8)
-
-	failures, log := env.compactWithFullMemory(40 << 20)
-	require.EqualValues(t, 1, failures, log)
-	require.Regexp(t, `tenant=fleet .*merge 2 blocks starting at .*too many label sets.*--memory.limit`, log)
-	blocks, samples := env.countLive(tenant)
-	require.Equal(t, 2, blocks)
-	require.EqualValues(t, 40_000, samples)
-	blocks, _ = env.countLive("spared")
-	require.Equal(t, 1, blocks)
-
-	env.newCompactor(afterWait).RunOnce(t.Context()) // With enough memory.
-	blocks, samples = env.countLive(tenant)
-	require.Equal(t, 1, blocks)
-	require.EqualValues(t, 40_000, samples)
-}
-
-func TestDeletingARunawayLabelEndsTheRefusal(t *testing.T) {
-	env := &testEnv{t: t, bucket: newMemBucket()}
-	env.uploadRunaway(tenant, 2, 10_000, 8)
-	env.uploadSeries(4, 2, "util/home")
-	failures, log := env.compactWithFullMemory(40 << 20)
-	require.EqualValues(t, 1, failures, log)
-
-	runaway := block.Selector{labels.MustNewMatcher(labels.MatchEqual, "__name__", "x")}
-	tomb, err := block.NewTombstone(minTime, maxTime, time.Now(), runaway)
+// newRunawayEnv uploads a flood to a bucket on disk.
+func newRunawayEnv(t *testing.T, flood buildtest.Runaway) *monthEnv {
+	bkt, err := bucket.OpenDir(t.TempDir())
 	require.NoError(t, err)
-	env.delete(tomb, 0)
-	failures, log = env.compactWithFullMemory(40 << 20)
-	require.Zero(t, failures, log)
-	blocks, samples := env.countLive(tenant)
-	require.Equal(t, 1, blocks)
-	require.EqualValues(t, 120, samples)
+	env := &monthEnv{testEnv: &testEnv{t: t, bucket: bkt}, now: time.Now()}
+	flood.Upload(t, bkt, tenant, testDay)
+	env.c = env.newCompactor(env.now)
+	env.c.cfg.MemoryLimit = runawayLimit
+	return env
 }
 
-// A cut or an upload may take much of the memory while a shard is being written.
-func TestSmallJobIsGrantedWhateverTheProcessUses(t *testing.T) {
-	env := &testEnv{t: t, bucket: newMemBucket()}
-	env.uploadRunaway(tenant, 2, 500, 8)
-	c := env.newCompactor(afterWait)
-	c.cfg.MemoryLimit = 40 << 20
-	others := int64(0)
-	c.opts.QueryMemory = func() int64 { // It is subtracted from the heap, which thus grows with each reading.
-		others += c.cfg.MemoryLimit
-		return -others
+// withinLimit runs f, which may take two thirds of the memory, and must not fail any job.
+func (env *monthEnv) withinLimit(name string, f func()) {
+	defer debug.SetGCPercent(debug.SetGCPercent(25)) // Only a collection measures the live heap.
+	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))  // Otherwise the number of pooled compressors is up to chance.
+	runtime.GC()
+	runtime.GC() // The buffers in a sync.Pool survive one cycle.
+	before := budget.ReadHeapStats().Live
+	stop, result := make(chan struct{}), make(chan int64, 1)
+	go func() {
+		for peak := before; ; peak = max(peak, budget.ReadHeapStats().Live) {
+			select {
+			case <-stop:
+				result <- peak - before
+				return
+			case <-time.After(time.Millisecond):
+			}
+		}
+	}()
+	func() {
+		defer close(stop)
+		f()
+	}()
+	growth := <-result
+	env.t.Logf("%s: %d MiB", name, growth>>20)
+	require.Less(env.t, growth, int64(runawayLimit*2/3), name)
+	require.Zero(env.t, testutil.ToFloat64(env.c.metrics.failures), name)
+}
+
+// requireFlood checks that a block has each series of a flood once, with its number as the last value of a column.
+func (env *monthEnv) requireFlood(m *block.Manifest, flood buildtest.Runaway, column encoding.Column) {
+	seen := make([]bool, flood.Series)
+	ranges := []scan.Range{{TimeRange: m.TimeRange(), Manifest: m, Columns: []encoding.Column{column}}}
+	reader := env.c.newReader()
+	selector := block.MetricSelector("runaway")
+	fragments, err := reader.Fragments(env.t.Context(), nil, tenant, selector, ranges, math.MinInt64, scan.MaxTime, false)
+	require.NoError(env.t, err)
+	require.Len(env.t, fragments, 1)
+	require.Len(env.t, fragments[0].Series, flood.Series)
+	columns := fragments[0].Columns()
+	index, err := fragments[0].Table.Column(env.t.Context(), "request")
+	require.NoError(env.t, err)
+
+	check := func(ls labels.Labels, cursor *scan.Cursor, ref source.Ref) error {
+		i, err := strconv.Atoi(ls.Get("request"))
+		require.NoError(env.t, err)
+		rows := make([][]int64, len(columns))
+		require.NoError(env.t, cursor.Rows(ref, rows))
+		values := rows[slices.Index(columns, column)]
+		isRight := len(values) > 0 && encoding.Float(values[len(values)-1], fragments[0].Scale) == float64(i)
+		if !isRight || seen[i] || index.Value(ref.Row) != ls.Get("request") {
+			env.t.Fatalf("series %d has the values %v, is repeated, or is missing from the index", i, values)
+		}
+		seen[i] = true
+		return nil
 	}
-	c.RunOnce(t.Context())
-	blocks, samples := env.countLive(tenant)
-	require.Equal(t, 1, blocks)
-	require.EqualValues(t, 1000, samples)
+	err = reader.EachSeries(env.t.Context(), tenant, selector, ranges, math.MinInt64, scan.MaxTime, check)
+	require.NoError(env.t, err)
+}
+
+// A flood is merged. Another series of its day is erased, and then it expires.
+func TestRunawayDayIsCompactedErasedAndExpires(t *testing.T) {
+	flood := buildtest.Runaway{Series: 320_000, ValueBytes: 8}
+	if testing.Short() {
+		flood.Series = 70_000 // Enough for temporary files, and for two row groups.
+	}
+	env := newRunawayEnv(t, flood)
+	env.uploadSeries(4, 2, "util/secret")
+	env.withinLimit("compaction", env.advance)
+	require.Len(t, env.liveBlocks(), 1)
+
+	env.deleteTeam("secret", 0, 24, time.Now())
+	env.withinLimit("erasure", env.advance)
+	require.Zero(t, env.countTombstones())
+	require.Equal(t, []string{"runaway/"}, env.seriesIn(env.liveBlocks()))
+	env.requireFlood(env.dailyBlock(), flood, encoding.Value)
+
+	env.withinLimit("expiry", func() { env.applyRules(expireRunaway) })
+	require.Empty(t, env.seriesIn(env.liveBlocks()))
+	env.requireFlood(env.retained(hour)[0], flood, encoding.Last)
+}
+
+func TestRunawayLabelOfPairIsDeduplicated(t *testing.T) {
+	flood := buildtest.Runaway{Series: 100_000, ValueBytes: 8, Replicas: []string{"a", "b"}}
+	if testing.Short() {
+		flood.Series = 14_000 // Enough for temporary files.
+	}
+	env := newRunawayEnv(t, flood)
+	env.c.opts.ReplicaLabels = byReplica
+	env.withinLimit("compaction", env.advance)
+	day := env.dailyBlock("replica")
+	require.EqualValues(t, flood.Series*buildtest.RunawaySamples, day.Samples)
+	env.requireFlood(day, flood, encoding.Value)
+}
+
+// The labels of the flood are larger than the memory.
+func TestLateSamplesBesideExpiredRunawayLabel(t *testing.T) {
+	flood := buildtest.Runaway{Series: 56_000, ValueBytes: 8000}
+	if testing.Short() {
+		flood.Series = 12_000
+	}
+	env := newRunawayEnv(t, flood)
+	env.withinLimit("expiry", func() { env.applyRules(expireRunaway) })
+	require.Empty(t, env.seriesIn(env.liveBlocks()))
+
+	env.uploadSeries(0, 17, "util/late")
+	env.withinLimit("late samples", env.advance)
+	require.Len(t, env.liveBlocks(), 1)
+	require.EqualValues(t, 17*60, env.liveBlocks()[0].Samples)
+	require.EqualValues(t, flood.Series*buildtest.RunawaySamples+17*60, env.retained(hour)[0].WholeBlock().Samples)
 }

@@ -18,7 +18,7 @@ const tableCacheBytes = 64 << 20
 
 // newReader returns a reader for looking into blocks without downloading them.
 func (c *Compactor) newReader() *scan.Reader {
-	return scan.NewReader(rangecache.Uncached(c.opts.Bucket), tableCacheBytes, nil)
+	return scan.NewReader(rangecache.Uncached(c.opts.Bucket), min(tableCacheBytes, c.cfg.cacheBytes()), nil)
 }
 
 // plan merges the input blocks into one, preserving HA replica labels. If that has been done and has left HA replicas,

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"io"
-	"math"
 	"os"
 	"path"
 	"path/filepath"
@@ -48,8 +47,8 @@ type inputFile struct {
 // newWorkspace returns a workspace whose directory does not exist until write is called.
 func (c *Compactor) newWorkspace(tenant string) *workspace {
 	w := &workspace{c: c, tenant: tenant}
-	// Every metric needs the series tables of all inputs, so any smaller cache would thrash.
-	w.reader = scan.NewReader(w, math.MaxInt64, nil)
+	// Every metric needs the series tables of all inputs, so the cache is as large as the memory allows.
+	w.reader = scan.NewReader(w, c.cfg.cacheBytes()/int64(c.cfg.Concurrency), nil)
 	return w
 }
 
@@ -167,7 +166,7 @@ func (w *workspace) write(
 			uploaded = append(uploaded, f)
 			return w.upload(ctx, f)
 		}
-		out := build.Output{Dir: w.dir, OnFile: upload, OnTie: w.newTieReporter(), CheckMemory: w.c.checkMemory}
+		out := build.Output{Dir: w.dir, OnFile: upload, OnTie: w.newTieReporter()}
 		part, err = plan.WriteShard(ctx, out, i, parts)
 		return err
 	})

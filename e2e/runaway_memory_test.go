@@ -3,18 +3,29 @@ package e2e
 import (
 	"encoding/hex"
 	"fmt"
+	"io"
 	"math/rand/v2"
 	"net/http"
 	"net/url"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"testing"
 	"time"
 
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/storage"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/build/buildtest"
+	"github.com/varvedb/varve/blocks/catalog"
+	"github.com/varvedb/varve/blocks/catalog/catalogtest"
+	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/bucket/blocktest"
 	"github.com/varvedb/varve/pkg/remotewrite"
 	"github.com/varvedb/varve/pkg/series"
+	"github.com/varvedb/varve/pkg/tenant"
 )
 
 // A label of one node runs away until memory is full. The server is killed, and must then replay, cut, upload and
@@ -84,6 +95,133 @@ func TestRunawayLabelStaysWithinMemoryLimit(t *testing.T) {
 			step("queries", check)
 		})
 	}
+}
+
+// A day of a runaway label is compacted, loses an unrelated series, expires, takes late samples and is erased. Each
+// step stays within the memory limit.
+func TestRunawayDayStaysWithinMemoryLimit(t *testing.T) {
+	skipIfShort(t)
+	for _, c := range []struct {
+		limitMiB int
+		flood    buildtest.Runaway
+	}{
+		{128, buildtest.Runaway{Series: 320_000, ValueBytes: 32}},
+		{512, buildtest.Runaway{Series: 56_000, ValueBytes: 8000}},
+		{512, buildtest.Runaway{Series: 1_600_000, ValueBytes: 32}},
+	} {
+		t.Run(fmt.Sprint(c.flood.Series, " series"), func(t *testing.T) {
+			d := newRunawayDay(t, c.limitMiB)
+			c.flood.Upload(t, d.bucket, tenant.Default, d.start)
+			d.upload(d.start, "secret", 1)
+			flood := int64(c.flood.Series) * buildtest.RunawaySamples
+
+			d.serve()
+			d.await("compaction", func(raw, _ int64) bool { return raw == flood+1 })
+			d.step("dry run", func() { require.Equal(t, c.flood.Series, d.dryRun("runaway")) })
+			d.delete("secret")
+			d.await("erasure of another series", func(raw, hourly int64) bool { return raw == flood && hourly == flood })
+
+			const rule = `--retention={__name__="runaway"} raw 1d, downsampled forever`
+			d.serve(rule)
+			d.await("expiry", func(raw, hourly int64) bool { return raw == 0 && hourly == flood })
+			d.step("dry run of aggregates", func() { require.Equal(t, c.flood.Series, d.dryRun("runaway")) })
+
+			d.varve.kill()
+			d.upload(d.start, "late", 1000)
+			d.serve(rule, "--clock-skew=25h") // A small merge waits for a day.
+			d.await("late samples", func(raw, hourly int64) bool { return raw == 1000 && hourly == flood+1000 })
+			d.delete("runaway")
+			d.await("erasure", func(raw, hourly int64) bool { return raw == 1000 && hourly == 1000 })
+		})
+	}
+}
+
+// runawayDay is the first day of a month that has ended, and the server that maintains it.
+type runawayDay struct {
+	t        *testing.T
+	start    time.Time
+	dir      string
+	bucket   *bucket.Client
+	limitMiB int
+	varve    *server
+}
+
+func newRunawayDay(t *testing.T, limitMiB int) *runawayDay {
+	month := block.MonthRange(time.Now().Add(-40 * oneDay).UnixMilli())
+	d := &runawayDay{t: t, start: time.UnixMilli(month.From), dir: t.TempDir(), limitMiB: limitMiB}
+	d.serve() // It creates the bucket.
+	d.varve.interrupt()
+	var err error
+	d.bucket, err = bucket.OpenDir(filepath.Join(d.dir, "bucket"))
+	require.NoError(t, err)
+	d.upload(d.start.Add(oneDay), "next_day", 1) // A month of one day gets no monthly block.
+	return d
+}
+
+// serve starts or restarts the server.
+func (d *runawayDay) serve(args ...string) {
+	if d.varve != nil && !d.varve.exited() {
+		d.varve.kill()
+	}
+	d.varve = startVarve(d.t, d.dir, slices.Concat(args, []string{
+		fmt.Sprintf("--memory.limit=%dMiB", d.limitMiB), "--web.enable-admin-api", shortUndoWindow,
+		"--compactor.interval=1s", "--compactor.wait-period=1ms",
+	})...)
+}
+
+// upload adds one series with a sample in each second.
+func (d *runawayDay) upload(day time.Time, metric string, samples int) {
+	buildtest.Upload(d.t, d.bucket, tenant.Default, blocktest.Write(d.t, func(app storage.AppenderV2) {
+		for i := range samples {
+			at := day.Add(time.Duration(1+i) * time.Second).UnixMilli()
+			_, err := app.Append(0, labels.FromStrings("__name__", metric), 0, at, 1, nil, nil, storage.AppendV2Options{})
+			require.NoError(d.t, err)
+		}
+	}))
+}
+
+func (d *runawayDay) step(name string, f func()) {
+	start := time.Now()
+	peak := peakMemory(d.t, d.varve, f)
+	d.t.Logf("%s: %d MiB, %s", name, peak>>20, time.Since(start).Round(time.Second))
+	require.Less(d.t, peak, d.limitMiB<<20, name)
+}
+
+// await waits until the day has one raw block and is part of a monthly block, and done accepts their stored samples.
+func (d *runawayDay) await(name string, done func(raw, hourly int64) bool) {
+	d.step(name, func() {
+		waitFor(d.t, name+" is done", func() bool {
+			d.varve.requireRunning()
+			require.Zero(d.t, metricValue(d.t, d.varve, "varve_compactor_failures_total"))
+			listing, err := catalogtest.Load(d.t.Context(), d.bucket, tenant.Default)
+			require.NoError(d.t, err)
+			raw := catalog.Live(listing.Raw)
+			month := slices.IndexFunc(listing.Downsampled, (*block.Manifest).IsPartOfMonth)
+			if len(raw) != 2 || month < 0 {
+				return false
+			}
+			return done(raw[0].Samples, listing.Downsampled[month].WholeBlock().Samples-1) // Without the next day.
+		})
+	})
+}
+
+func (d *runawayDay) postDeletion(form url.Values) (body []byte) {
+	resp, err := http.PostForm(d.varve.url+"/api/v1/admin/tsdb/delete_series", form)
+	require.NoError(d.t, err)
+	defer resp.Body.Close()
+	body, err = io.ReadAll(resp.Body)
+	require.NoError(d.t, err)
+	require.Less(d.t, resp.StatusCode, 300, "%.500s", body)
+	return body
+}
+
+func (d *runawayDay) delete(selector string) { d.postDeletion(url.Values{"match[]": {selector}}) }
+
+// dryRun returns the number of series that a deletion would remove.
+func (d *runawayDay) dryRun(selector string) int {
+	var resp struct{ Data struct{ SeriesCount int } }
+	mustUnmarshal(d.t, d.postDeletion(url.Values{"match[]": {selector}, "dry_run": {"true"}}), &resp)
+	return resp.Data.SeriesCount
 }
 
 // runawaySeries is the number of series in a request of sendRunaway.

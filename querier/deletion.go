@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/prometheus/common/model"
@@ -218,13 +219,16 @@ const maxPreviewExamples = 10
 // Preview reads the samples that the deletion would remove, including expired ones that are still stored.
 func (d *Deletion) Preview(ctx context.Context) (DeletionPreview, annotations.Annotations, error) {
 	s := survey{Deletion: d}
-	if err := s.run(ctx, d.tombstone.TimeRange(), d.tombstone.Series...); err != nil {
+	n, err := s.count(ctx, func() error {
+		if err := s.run(ctx, d.tombstone.TimeRange(), d.tombstone.Series...); err != nil {
+			return err
+		}
+		return s.addHidden(ctx)
+	})
+	if err != nil {
 		return DeletionPreview{}, nil, err
 	}
-	if err := s.addHidden(ctx); err != nil {
-		return DeletionPreview{}, nil, err
-	}
-	p := DeletionPreview{SeriesCount: len(s.seen), Examples: append([]labels.Labels{}, s.examples...)}
+	p := DeletionPreview{SeriesCount: n, Examples: append([]labels.Labels{}, s.examples...)}
 	if p.SeriesCount > 0 {
 		p.MinTime = time.UnixMilli(s.first).UTC()
 		p.MaxTime = time.UnixMilli(s.last).UTC()
@@ -239,13 +243,14 @@ func (d *Deletion) Remaining(ctx context.Context, maxt int64) (warnings annotati
 	check := func(tr block.TimeRange, sel block.Selector, skip func(labels.Labels) bool, reason string) {
 		s := survey{Deletion: new(*d), skip: skip}
 		err := s.load(ctx, d.view.Snapshot, tr) // It may lie outside the tombstone's range.
+		n := 0
 		if err == nil {
-			err = s.run(ctx, tr, d.storedSelectors(sel)...)
+			n, err = s.count(ctx, func() error { return s.run(ctx, tr, d.storedSelectors(sel)...) })
 		}
 		if err != nil {
 			warnings.Add(fmt.Errorf("failed to check whether series of %s remain: %w", sel, err))
-		} else if len(s.seen) > 0 {
-			warnings.Add(fmt.Errorf("%d series of %s %s", len(s.seen), sel, reason))
+		} else if n > 0 {
+			warnings.Add(fmt.Errorf("%d series of %s %s", n, sel, reason))
 		}
 	}
 	t := d.tombstone
@@ -300,25 +305,30 @@ func (d *Deletion) relatedSelectors(sel block.Selector) (related []block.Selecto
 }
 
 // survey finds the series that have visible samples in a time range, at any resolution. Like a tombstone, it matches
-// stored labels.
+// stored labels. It may meet any number of them, so it reads one block at a time, and keeps only hashes.
 type survey struct {
 	*Deletion
 	skip func(labels.Labels) bool // may be nil
 
-	seen        map[uint64]struct{} // hashes of the series without their replica labels
-	examples    []labels.Labels     // sorted
-	first, last int64               // Unix ms
+	addHash     func(uint64)    // takes the hashes of the series without their replica labels
+	examples    []labels.Labels // sorted
+	first, last int64           // Unix ms
 	warnings    annotations.Annotations
 }
 
-func (s *survey) run(ctx context.Context, tr block.TimeRange, selectors ...block.Selector) error {
-	s.seen = map[uint64]struct{}{}
+// count returns the number of series that read adds. It may call read several times.
+func (s *survey) count(ctx context.Context, read func() error) (int, error) {
 	s.first = math.MaxInt64
 	s.last = math.MinInt64
+	return countDistinct(budget.FromContext(ctx), func(add func(uint64)) error {
+		s.addHash = add
+		return read()
+	})
+}
 
+// run adds the series of the selectors that have visible samples in tr.
+func (s *survey) run(ctx context.Context, tr block.TimeRange, selectors ...block.Selector) error {
 	ctx = WithRequestOptions(ctx, RequestOptions{NoDedup: true, NoAliases: true})
-	// Series are not retained, so they do not count against the memory budget.
-	ctx = budget.NewContext(ctx, nil)
 	for _, sel := range selectors {
 		if err := s.readVisible(ctx, tr, sel); err != nil {
 			return asAPIError(ctx, err)
@@ -333,12 +343,10 @@ func (s *survey) run(ctx context.Context, tr block.TimeRange, selectors ...block
 }
 
 // addHidden adds the tombstone's samples that retention hides but has not deleted yet, and warns if there are any.
-// It must follow run, which initializes the survey.
 func (s *survey) addHidden(ctx context.Context) error {
 	stored, visible := s.view.Stored()
 	isDownsampled := func(m *block.Manifest) bool { return !m.IsRaw() }
 	raw := slices.DeleteFunc(slices.Clone(stored), isDownsampled)
-	ctx = budget.NewContext(ctx, nil) // as in run
 	tr := s.tombstone.TimeRange()
 	found := false
 	for i, m := range stored {
@@ -361,7 +369,8 @@ func (s *survey) addHidden(ctx context.Context) error {
 			if isDownsampled(m) {
 				err = s.stores.eachExpired(ctx, s.tenant, raw, m, sel, tr, add)
 			} else {
-				err = s.readBlock(ctx, m, tr, sel, add)
+				within := scan.Range{TimeRange: m.TimeRange().Intersect(tr), Manifest: m}
+				err = s.stores.bucket.Reader().EachRaw(ctx, s.tenant, within, sel, add)
 			}
 			if err != nil {
 				return err
@@ -379,42 +388,35 @@ func (s *survey) addHidden(ctx context.Context) error {
 func (s *survey) readVisible(ctx context.Context, tr block.TimeRange, sel block.Selector) error {
 	r := read{Scan: plan.Select(sel, plan.Usage{}, nil), tenant: s.tenant, mode: streamed, allReplicas: true}
 	r.start, r.end = tr.From, tr.MaxTime()
+	r.leavesBlocks = true
 	visible, err := s.stores.open(ctx, r)
 	if err != nil {
 		return err
 	}
 	defer visible.Close()
 	s.warnings.Merge(visible.annos)
-	return s.readRaw(ctx, visible.Set, s.add)
-}
-
-// readBlock calls add for each series of sel that has samples in tr in a raw block.
-func (s *survey) readBlock(
-	ctx context.Context, m *block.Manifest, tr block.TimeRange, sel block.Selector,
-	add func(ls labels.Labels, first, last int64),
-) error {
-	req := source.Request{Tenant: s.tenant, Selectors: [][]*labels.Matcher{sel}, Start: tr.From, End: tr.MaxTime()}
-	blocks := scan.Blocks{Reader: s.stores.bucket.Reader(), Ranges: scan.FullRanges([]*block.Manifest{m})}
-	selection, err := blocks.Scan(ctx, req)
-	if err != nil {
+	if err := s.readRecent(ctx, visible.Set); err != nil {
 		return err
 	}
-	defer selection.Close()
-	return s.readRaw(ctx, merge.AsStored(selection, req.Start, req.End, nil), add)
+	for _, sr := range visible.blocksToMerge(r.start, r.end) {
+		if err := s.stores.bucket.Reader().EachRaw(ctx, s.tenant, sr, sel, s.add); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
-// seriesPerSymbolTable bounds the label strings that a survey holds. A table keeps those of all series built with it,
-// and a survey has no memory budget.
-const seriesPerSymbolTable = 10_000
+// textPerSymbolTable bounds the bytes of labels that a survey holds. A table keeps those of all series built with it.
+const textPerSymbolTable = 4 << 20
 
-// readRaw calls add for each series of set that has samples.
-func (s *survey) readRaw(ctx context.Context, set *merge.Set, add func(ls labels.Labels, first, last int64)) error {
+// readRecent adds each series of set that has samples.
+func (s *survey) readRecent(ctx context.Context, set *merge.Set) error {
 	var it chunkenc.Iterator
 	var builder source.LabelsBuilder
 	all := set.Read(ctx, source.IDRange{})
-	for n := 1; ; n++ {
-		if n%seriesPerSymbolTable == 0 {
-			builder = source.LabelsBuilder{}
+	for text := 0; ; {
+		if text > textPerSymbolTable {
+			builder, text = source.LabelsBuilder{}, 0
 		}
 		next, err := all.Next()
 		if err != nil {
@@ -438,7 +440,9 @@ func (s *survey) readRaw(ctx context.Context, set *merge.Set, add func(ls labels
 			for kind := it.Seek(max(first, s.last)); kind != chunkenc.ValNone; kind = it.Next() {
 				last = it.AtT()
 			}
-			add(builder.Build(next.Labels.List(nil)), first, last)
+			ls := builder.Build(next.Labels.List(nil))
+			text += budget.LabelsSize(ls)
+			s.add(ls, first, last)
 		}
 		if err := it.Err(); err != nil {
 			return err
@@ -457,12 +461,20 @@ func (s *survey) add(ls labels.Labels, first, last int64) {
 	s.first = min(s.first, first)
 	s.last = max(s.last, last)
 	ls = labels.NewBuilder(ls).Del(s.replicaLabels...).Labels()
-	s.seen[ls.Hash()] = struct{}{}
+	s.addHash(ls.Hash())
 
 	// The examples are the first series in label order, so a new one pushes the last out of a full list.
 	i, found := slices.BinarySearchFunc(s.examples, ls, labels.Compare)
 	if !found && i < maxPreviewExamples {
 		kept := min(len(s.examples), maxPreviewExamples-1)
-		s.examples = slices.Insert(s.examples[:kept], i, ls.Copy())
+		own := cloneLabels(ls)
+		s.examples = slices.Insert(s.examples[:kept], i, own)
 	}
+}
+
+// cloneLabels returns a copy that, unlike that of Labels.Copy, keeps no strings of other series in memory.
+func cloneLabels(ls labels.Labels) labels.Labels {
+	builder := labels.NewScratchBuilder(ls.Len())
+	ls.Range(func(l labels.Label) { builder.Add(strings.Clone(l.Name), strings.Clone(l.Value)) })
+	return builder.Labels()
 }

@@ -8,10 +8,13 @@ import (
 	"testing"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/prometheus/model/exemplar"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/blocks/build/buildtest"
+	"github.com/varvedb/varve/querier"
 	"github.com/varvedb/varve/querier/internal/queriertest"
 )
 
@@ -120,6 +123,19 @@ func TestDeletionDryRun(t *testing.T) {
 	resp := l.admin("delete_series", 200, "match[]", `x{team="a"}`, "dry_run", "true")
 	require.Contains(t, resp.Body, `"examples":[{"__name__":"x","team":"a"}]`)
 	require.Empty(t, l.deletions())
+}
+
+// Neither the labels of the flood nor their hashes fit into the memory of the request.
+func TestDeletionDryRunOfRunawayLabel(t *testing.T) {
+	flood := buildtest.Runaway{Series: size(12_000, 56_000), ValueBytes: size(200, 8000)}
+	s := newServer(t, nil)
+	flood.Upload(t, s.Bucket, queriertest.Tenant, time.UnixMilli(midnight))
+	s.enableDeletion(time.Now)
+	s.Registry = prometheus.NewRegistry()
+	s.Listen(func(c *querier.Config, _ *querier.Options) { c.MaxMemory = 256 << 10 })
+	const last = 22*hour + minute + 1000*(buildtest.RunawaySamples-1)
+	s.requirePreview(flood.Series, minute, last, "match[]", "runaway", "match[]", `{request=~".*7"}`)
+	s.requirePreview(flood.Series/10, 2*hour+minute, last, "match[]", `{request=~".*7"}`)
 }
 
 // Expired samples can be recovered until the compactor deletes them, so a dry run must report them.

@@ -55,6 +55,9 @@ type read struct {
 	bypassedIngesters *atomic.Bool
 	// withoutBucket makes the read do without the bucket, with a warning, as if it could not be listed.
 	withoutBucket bool
+	// leavesBlocks makes the read select only the samples that are not in the bucket yet. The caller must read
+	// selected.blocksToMerge itself.
+	leavesBlocks bool
 	// forProjections is set if the read only finds out which projections are current.
 	forProjections bool
 }

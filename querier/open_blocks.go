@@ -51,7 +51,7 @@ func (sel *selected) scanBlocks() error {
 	var group errgroup.Group
 	group.SetLimit(maxConcurrentRanges)
 	start := func(dst *source.Selection, dstErr *error, req source.Request, ranges []scan.Range) {
-		if len(ranges) == 0 {
+		if len(ranges) == 0 || r.leavesBlocks {
 			return
 		}
 		sel.readsBlocks = true

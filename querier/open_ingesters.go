@@ -1,6 +1,7 @@
 package querier
 
 import (
+	"maps"
 	"math"
 	"slices"
 
@@ -87,6 +88,10 @@ func (sel *selected) scanIngesters(probed []*catalog.Period) error {
 	if req.SkipUploaded && len(req.Uploaded) > 0 {
 		sel.read.bypassedIngesters.Store(true)
 	}
+	if sel.read.leavesBlocks && sel.view != nil {
+		maps.Copy(req.Uploaded, sel.stores.uploadedBacklogs(sel.view, mint, maxt))
+		req.SkipUploaded, req.SkipAbove = true, 0
+	}
 
 	if sel.allowsDigestRead(mint, maxt, probed) {
 		rules := &sel.rules
@@ -157,4 +162,12 @@ func (s *stores) uploadedBlocks(view *store.View, mint, maxt int64) series.Block
 	oldest := s.now().UnixMilli() - s.cfg.IngesterRetention.Milliseconds() - plan.DayMillis
 	isOldDay := func(m *block.Manifest) bool { return m.To-m.From >= plan.DayMillis && m.To < oldest }
 	return catalog.Uploaded(slices.DeleteFunc(view.Raw(mint, maxt), isOldDay))
+}
+
+// uploadedBacklogs is like uploadedBlocks for the days of any age that have just been written. The ingesters may still
+// hold a backlog of those.
+func (s *stores) uploadedBacklogs(view *store.View, mint, maxt int64) series.BlockSet {
+	since := s.now().Add(-s.cfg.IngesterRetention)
+	isOlder := func(m *block.Manifest) bool { return m.ID.Timestamp().Before(since) }
+	return catalog.Uploaded(slices.DeleteFunc(view.Raw(mint, maxt), isOlder))
 }

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 
 	"github.com/varvedb/varve/blocks/block"
@@ -14,6 +13,7 @@ import (
 	"github.com/varvedb/varve/blocks/replicas"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/mapped"
 )
 
 // ActionLost is the action of a Change that names data of which no intact copy is known.
@@ -62,54 +62,68 @@ func (u Unknown) HasMissingSamples(
 	// at(0) selects the raw blocks. catalog.Live prefers a block with HA replicas to its deduplicated copy.
 	live := catalog.Live(u.live.at(0).during(m.TimeRange()))
 	for _, metric := range m.MetricNames() {
-		want, err := readMetric(ctx, reader, tenant, blocks{m}, metric, m.TimeRange())
-		if err != nil {
-			return false, err
-		}
-		have, err := readMetric(ctx, reader, tenant, live, metric, m.TimeRange())
-		if err != nil {
-			return false, err
-		}
-		for _, name := range want.names {
-			wanted := replicas.Merge(want.chunks[name], m.From, m.MaxTime())
-			present := replicas.Merge(have.chunks[name], m.From, m.MaxTime())
-			if missing, err := lacksTimestamp(present.Iterator(nil), wanted.Iterator(nil)); missing || err != nil {
-				return missing, err
-			}
+		if missing, err := lacksSamples(ctx, reader, tenant, live, m, metric); missing || err != nil {
+			return missing, err
 		}
 	}
 	return false, nil
 }
 
-// metricSeries holds the series of a metric by their labels. Samples are read only when a chunk is iterated.
-type metricSeries struct {
-	names  []string // In the stored order, which is the fastest to read.
-	chunks map[string][]replicas.Chunk
-}
-
-func readMetric(
-	ctx context.Context, reader *scan.Reader, tenant string, from blocks, metric string, tr block.TimeRange,
-) (metricSeries, error) {
-	found := metricSeries{chunks: map[string][]replicas.Chunk{}}
-	builder := labels.NewScratchBuilder(0)
-	for _, m := range from {
-		stored := reader.Metrics(tenant, m, tr.From, tr.MaxTime())
-		if err := stored.Select(ctx, metric); err != nil {
-			return metricSeries{}, err
+// lacksSamples reports whether m has a sample of a metric that none of the live blocks has.
+func lacksSamples(
+	ctx context.Context, reader *scan.Reader, tenant string, live blocks, m *block.Manifest, metric string,
+) (_ bool, err error) {
+	space := mapped.NewSpace("")
+	defer space.Close(&err)
+	var all []metricSeries // m comes first.
+	for _, b := range slices.Concat(blocks{m}, live) {
+		s := metricSeries{stored: reader.Metrics(tenant, b, m.From, m.MaxTime()), byHash: mapped.NewMap[uint64, int](space)}
+		s.stored.Space = space
+		if err := s.load(ctx, metric); err != nil {
+			return false, err
 		}
-		for i := range stored.Len() {
-			ls, err := stored.Labels(i, &builder)
-			if err != nil {
-				return metricSeries{}, err
+		all = append(all, s)
+	}
+
+	want := all[0].stored
+	for i := range want.Len() { // The stored order is the fastest to read.
+		ls, err := want.Labels(i)
+		if err != nil {
+			return false, err
+		}
+		var have []replicas.Chunk
+		for _, s := range all[1:] {
+			if k, ok := s.byHash.Get(ls.Hash()); ok {
+				have = append(have, s.stored.Chunks(k)...)
 			}
-			name := ls.String()
-			if found.chunks[name] == nil {
-				found.names = append(found.names, name)
-			}
-			found.chunks[name] = append(found.chunks[name], stored.Chunks(i)...)
+		}
+		wanted := replicas.Merge(want.Chunks(i), m.From, m.MaxTime())
+		present := replicas.Merge(have, m.From, m.MaxTime())
+		if missing, err := lacksTimestamp(present.Iterator(nil), wanted.Iterator(nil)); missing || err != nil {
+			return missing, err
 		}
 	}
-	return found, nil
+	return false, nil
+}
+
+// metricSeries finds the series of a metric in a block by their labels. Its IDs may omit a replica label.
+type metricSeries struct {
+	stored *scan.MetricReader
+	byHash *mapped.Map[uint64, int] // Indexes into stored.
+}
+
+func (s metricSeries) load(ctx context.Context, metric string) error {
+	if err := s.stored.Select(ctx, metric); err != nil {
+		return err
+	}
+	for i := range s.stored.Len() {
+		ls, err := s.stored.Labels(i)
+		if err != nil {
+			return err
+		}
+		s.byHash.Set(ls.Hash(), i)
+	}
+	return nil
 }
 
 // lacksTimestamp reports whether want has a sample at a time at which have has none.

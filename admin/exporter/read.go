@@ -15,6 +15,7 @@ import (
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/disk"
+	"github.com/varvedb/varve/pkg/mapped"
 )
 
 // outputSeries is a storage.Series without start timestamps, which the widely supported XOR encoding cannot store.
@@ -83,7 +84,7 @@ func (d *rawDay) open(ctx context.Context) (err error) {
 }
 
 // eachSeries calls f for each selected series of a metric.
-func (d *rawDay) eachSeries(ctx context.Context, metric string, f func(outputSeries) error) error {
+func (d *rawDay) eachSeries(ctx context.Context, metric string, f func(outputSeries) error) (err error) {
 	if d.plan.direct == nil && len(d.plan.inputs) == 0 {
 		return nil
 	}
@@ -95,14 +96,15 @@ func (d *rawDay) eachSeries(ctx context.Context, metric string, f func(outputSer
 
 	series := d.blockReader.Metrics(d.Tenant, d.block, d.plan.From, d.plan.MaxTime())
 	defer series.Close()
-	scratch := labels.NewScratchBuilder(32)
+	series.Space = mapped.NewSpace(d.workDir)
+	defer series.Space.Close(&err)
 	builder := labels.NewBuilder(labels.EmptyLabels())
 	for k, match := range d.Match {
 		if err := series.Select(ctx, metric, match...); err != nil {
 			return err
 		}
 		for i := range series.Len() {
-			ls, err := series.Labels(i, &scratch)
+			ls, err := series.Labels(i)
 			if err != nil {
 				return err
 			}

@@ -18,6 +18,7 @@ import (
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/mapped"
 	"github.com/varvedb/varve/pkg/outofrange"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
@@ -31,7 +32,7 @@ import (
 // importDownsampled imports the series that the tenant lacks from the downsampled blocks of a day.
 func (im *importer) importDownsampled(
 	ctx context.Context, d dayPlan, opened []*openBlock, dir string,
-) (outcome, error) {
+) (_ outcome, err error) {
 	if im.awaitsDeletion(d) {
 		im.mu.Lock()
 		defer im.mu.Unlock()
@@ -39,11 +40,13 @@ func (im *importer) importDownsampled(
 		return outcome{}, nil
 	}
 	in := im.newInput(d, opened)
-	if ok, err := im.checkRetention(ctx, d, &in); !ok || err != nil {
+	space := mapped.NewSpace(dir)
+	defer space.Close(&err)
+	if ok, err := im.checkRetention(ctx, space, d, &in); !ok || err != nil {
 		return outcome{}, err
 	}
 	in.Sources = block.WithExemptions(in.Sources, im.overriddenDeletions(d)...)
-	stored, err := im.countStored(ctx, d)
+	stored, err := im.countStored(ctx, space, d)
 	if err != nil {
 		return outcome{}, fmt.Errorf("count the tenant's samples of %s: %w", cliutil.Day(d.from), err)
 	}
@@ -113,13 +116,14 @@ func markEstimated(blocks []*block.Manifest, selector block.Selector, resolution
 }
 
 // countStored counts the samples that the tenant has of a day, in raw blocks or in aggregates.
-func (im *importer) countStored(ctx context.Context, d dayPlan) (scan.SampleCounts, error) {
+func (im *importer) countStored(ctx context.Context, space *mapped.Space, d dayPlan) (scan.SampleCounts, error) {
 	day := im.periods.At(d.timeRange())
 	blocks := day.Coarsest().Complete()
 	if !day.HasAggregates(day.Coarsest()) { // Otherwise the raw blocks add nothing, and take much longer to read.
 		blocks = append(blocks, day.Received...)
 	}
-	return im.newReader().CountSamples(ctx, im.Tenant, block.AttachTombstones(blocks, im.active), im.ReplicaLabels, nil)
+	blocks = block.AttachTombstones(blocks, im.active)
+	return im.newReader().CountSamples(ctx, space, im.Tenant, blocks, im.ReplicaLabels, nil)
 }
 
 // estimator writes one resolution of a day.

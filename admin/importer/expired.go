@@ -1,7 +1,6 @@
 package importer
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -17,6 +16,7 @@ import (
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/mapped"
 )
 
 // retentionCheck sorts the series of one day by what retention does to them.
@@ -49,12 +49,15 @@ func (t *seriesTally) add(ls labels.Labels) {
 }
 
 // checkRetention removes the closed series from in and records the outcome for the report. It returns false if nothing
-// remains to be imported.
-func (im *importer) checkRetention(ctx context.Context, d dayPlan, in *build.Input) (ok bool, err error) {
+// remains to be imported. in is valid until space is closed.
+func (im *importer) checkRetention(
+	ctx context.Context, space *mapped.Space, d dayPlan, in *build.Input,
+) (ok bool, err error) {
 	c := &retentionCheck{day: d.timeRange(), outlivedFilter: im.Retention.PastAllRetention(d.to, im.Now())}
 	if !d.downsampled { // The compactor keeps the fuller aggregates, so aggregates need no check.
 		day := im.periods.At(c.day)
-		c.closed, err = im.newReader().ClosedSeries(ctx, im.Tenant, c.day, day.Raw(), day.Downsampled(), im.ReplicaLabels)
+		c.closed, err = im.newReader().ClosedSeries(
+			ctx, space, im.Tenant, c.day, day.Raw(), day.Downsampled(), im.ReplicaLabels)
 		if err != nil {
 			return false, fmt.Errorf("find the tenant's expired series: %w", err)
 		}
@@ -62,7 +65,7 @@ func (im *importer) checkRetention(ctx context.Context, d dayPlan, in *build.Inp
 	if c.closed.IsEmpty() && c.outlivedFilter == nil {
 		return true, nil
 	}
-	if err := c.run(ctx, in.TSDBBlocks); err != nil {
+	if err := c.run(ctx, space, in.TSDBBlocks); err != nil {
 		return false, fmt.Errorf("check for expired series: %w", err)
 	}
 	im.mu.Lock()
@@ -82,20 +85,23 @@ func (im *importer) checkRetention(ctx context.Context, d dayPlan, in *build.Inp
 }
 
 // run classifies the series in blocks.
-func (c *retentionCheck) run(ctx context.Context, blocks []tsdb.BlockReader) error {
+func (c *retentionCheck) run(ctx context.Context, space *mapped.Space, blocks []tsdb.BlockReader) error {
 	// A series is usually in several of the blocks, so both maps are by the hash of its labels.
-	seen := map[uint64]bool{}
-	samples := map[uint64]*scan.HourlyCounts{} // Of closed series.
+	seen := mapped.NewMap[uint64, struct{}](space)
+	samples := mapped.NewMap[uint64, scan.HourlyCounts](space) // Of closed series.
 	for _, b := range blocks {
 		err := eachSeriesOfDay(ctx, b, c.day, func(ls labels.Labels, countSamples func(*scan.HourlyCounts) error) error {
 			hash := ls.Hash()
+			_, isSeen := seen.Get(hash)
 			switch stored, isClosed := c.closed.Of(ls); {
-			case seen[hash]:
+			case isSeen:
 				return nil
 			case isClosed:
 				// A wider import meets the series of a narrower one again. Only further samples would be lost.
-				samples[hash] = cmp.Or(samples[hash], new(scan.HourlyCounts))
-				if err := countSamples(samples[hash]); err != nil || stored.HasMostOf(*samples[hash]) {
+				counts, _ := samples.Get(hash)
+				err := countSamples(&counts)
+				samples.Set(hash, counts)
+				if err != nil || stored.HasMostOf(counts) {
 					return err
 				}
 				c.rejected.add(ls)
@@ -104,14 +110,14 @@ func (c *retentionCheck) run(ctx context.Context, blocks []tsdb.BlockReader) err
 			default:
 				c.visible = true
 			}
-			seen[hash] = true
+			seen.Set(hash, struct{}{})
 			return nil
 		})
 		if err != nil {
 			return err
 		}
 	}
-	c.repeated = len(samples) - c.rejected.n
+	c.repeated = samples.Len() - c.rejected.n
 	return nil
 }
 

@@ -36,6 +36,7 @@ import (
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/loop"
+	"github.com/varvedb/varve/pkg/mapped"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 )
@@ -501,13 +502,15 @@ func (im *importer) openBlocks(ctx context.Context, cache *blockCache, d dayPlan
 }
 
 // importRaw writes the Parquet block for d into dir and uploads it, leaving HA deduplication to the compactor.
-func (im *importer) importRaw(ctx context.Context, d dayPlan, blocks []*openBlock, dir string) (outcome, error) {
+func (im *importer) importRaw(ctx context.Context, d dayPlan, blocks []*openBlock, dir string) (_ outcome, err error) {
 	if len(blocks) == 0 {
 		return outcome{}, nil
 	}
 	in := im.newInput(d, blocks)
 	in.TenantReplicaLabels = im.ReplicaLabels
-	if ok, err := im.checkRetention(ctx, d, &in); !ok || err != nil {
+	space := mapped.NewSpace(dir)
+	defer space.Close(&err)
+	if ok, err := im.checkRetention(ctx, space, d, &in); !ok || err != nil {
 		return outcome{}, err
 	}
 	in.Sources = block.WithExemptions(in.Sources, im.overriddenDeletions(d)...)

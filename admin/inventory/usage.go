@@ -13,6 +13,7 @@ import (
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/mapped"
 )
 
 // Usage is the storage used by a metric in one day, or in one month for monthly aggregates. Each ingester's copy counts
@@ -95,30 +96,41 @@ func (inv *Inventory) Usage(ctx context.Context, r *scan.Reader, resolution, per
 }
 
 // measure fills in the figures of u.Metric in blocks.
-func (inv *Inventory) measure(ctx context.Context, r *scan.Reader, blocks []*block.Manifest, u *Usage) error {
+func (inv *Inventory) measure(ctx context.Context, r *scan.Reader, blocks []*block.Manifest, u *Usage) (err error) {
 	matchers := block.MetricSelector(u.Metric)
 	ranges := scan.FullRanges(blocks)
-	// There is no memory budget, and no pages are prefetched.
-	fragments, err := r.Fragments(ctx, nil, inv.tenant, matchers, ranges, math.MinInt64, scan.MaxTime, false)
+	const prefetch = false
+	fragments, err := r.UnlistedFragments(ctx, inv.tenant, matchers, ranges, math.MinInt64, scan.MaxTime, prefetch)
 	if err != nil {
 		return err
 	}
-	seen := map[encoding.ID]bool{}
+	space := mapped.NewSpace("")
+	defer space.Close(&err)
+	seen := mapped.NewMap[encoding.ID, struct{}](space)
 	for _, frag := range fragments {
-		rows := int64(0)
-		for _, rr := range frag.Series {
-			n, err := countSamples(ctx, frag, rr)
-			if err != nil {
-				return err
+		var first, rows int64
+		err := frag.EachPart(ctx, func(refs []source.Ref) error {
+			if rows == 0 {
+				first = refs[0].First
 			}
-			seen[rr.ID] = true
-			u.Samples += n
-			rows += int64(rr.N)
+			for _, rr := range refs {
+				n, err := countSamples(ctx, frag, rr)
+				if err != nil {
+					return err
+				}
+				seen.Set(rr.ID, struct{}{})
+				u.Samples += n
+				rows += int64(rr.N)
+			}
+			return nil
+		})
+		if err != nil {
+			return err
 		}
 		// The rows of a metric are adjacent in a file, so they are measured as one run.
-		u.Bytes += frag.Size(frag.Series[0].First, rows)
+		u.Bytes += frag.Size(first, rows)
 	}
-	u.Series = len(seen)
+	u.Series = seen.Len()
 	u.BytesPerSample = perSample(u.Bytes, u.Samples)
 	return nil
 }

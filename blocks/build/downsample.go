@@ -134,6 +134,7 @@ func writeDownsampled(
 
 	w := newWriter(out, m, Input{From: m.From, To: m.To, Blocks: src.blocks()})
 	defer func() { err = errors.Join(err, corruptIfPanicked(recover()), w.close()) }()
+	defer w.space.Close(&err)
 	if err := src.writeTable(ctx, w); err != nil {
 		return nil, fmt.Errorf("write series table: %w", err)
 	}
@@ -177,6 +178,7 @@ func (b *rawBlockInput) blocks() []Block { return []Block{b.Block} }
 
 // writeTable copies the raw block's series table, so that row numbers stay valid.
 func (b *rawBlockInput) writeTable(ctx context.Context, w *writer) error {
+	b.series.Space = w.space
 	if len(b.Data) == 0 {
 		return w.encodeTable(nil, nil, nil)
 	}

@@ -62,7 +62,7 @@ func (w *writer) writeEstimated(ctx context.Context, metric string, estimate Est
 		}
 		id := copies[0].id
 		kind := encoding.Kind{Scale: a.Scale, RowType: encoding.AggregateRows, Monotonic: a.Monotonic()}
-		err = sections.writeRows(kind, id, w.tableRows[id], a.Project(kind.Columns())...)
+		err = sections.writeRows(kind, id, w.tableRow(id), a.Project(kind.Columns())...)
 		if err := errors.Join(err, ctx.Err()); err != nil {
 			return err
 		}

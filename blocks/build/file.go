@@ -32,7 +32,7 @@ type sectionWriter struct {
 // writeSamples writes the series that writer.merge has buffered. scale is the number of decimal places of its decimals.
 // Its other floats and its native histograms go to other files, whose kinds have FloatScale and ChunkScale.
 func (s *sectionWriter) writeSamples(id encoding.ID, scale int) error {
-	row := s.w.tableRows[id]
+	row := s.w.tableRow(id)
 	if err := s.writeColumns(id, row, &s.w.decimals, scale); err != nil {
 		return err
 	}
@@ -202,6 +202,10 @@ func (w *writer) kinds() []encoding.Kind {
 // the files of small tenants, which have the most overhead per sample, and adds little work for large ones.
 const longTermEffortBytes = 1 << 20
 
+// maxEffortLabelSets is the size of the largest shard that gets the strongest compression. A compressor takes 35 MiB,
+// which a larger shard needs for other things, and it would shrink only a small part of the files.
+const maxEffortLabelSets = 64 << 10
+
 // file returns the open data file of a kind, and creates one if there is none.
 func (w *writer) file(kind encoding.Kind) (*file, error) {
 	if f := w.files[kind]; f != nil {
@@ -214,7 +218,7 @@ func (w *writer) file(kind encoding.Kind) (*file, error) {
 	f.encoder = encoding.NewWriter(f, kind)
 	m := w.manifest
 	isDailyRaw := m.IsRaw() && m.To-m.From >= (24*time.Hour).Milliseconds()
-	if isDailyRaw {
+	if isDailyRaw && m.LabelSets <= maxEffortLabelSets {
 		f.encoder.EffortBytes = longTermEffortBytes
 	}
 	if len(m.Days) > 0 { // A monthly block.

@@ -1,7 +1,6 @@
 package build
 
 import (
-	"cmp"
 	"context"
 	"slices"
 
@@ -10,6 +9,7 @@ import (
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/replicas"
 	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/pkg/mapped"
 )
 
 // parquetReader is the inputReader of one shard of a Parquet block. A reference from eachLabelSet is a row of the
@@ -17,12 +17,11 @@ import (
 type parquetReader struct {
 	Block
 	series *scan.MetricReader
-	out    *Output
+	shard  encoding.Shard // Of the output.
+	space  *mapped.Space
 
-	keys     []seriesKey // Indexed by series table row.
-	selected int         // The bytes of the current metric's listing.
-	list     []labels.Label
-	builder  labels.ScratchBuilder
+	keys []seriesKey // Indexed by series table row.
+	list []labels.Label
 }
 
 func (p *parquetReader) close() error {
@@ -43,12 +42,9 @@ func (p *parquetReader) eachLabelSet(ctx context.Context, from, to int64, f labe
 	// exclude SingleReplicaLabels. If the shard key depends on one of those, all rows have to be read.
 	first, end := uint32(0), uint32(t.Len())
 	if !slices.ContainsFunc(p.SingleReplicaLabels, encoding.IsShardLabel) {
-		if first, end, err = t.ShardRows(ctx, p.out.shard); err != nil {
+		if first, end, err = t.ShardRows(ctx, p.shard); err != nil {
 			return err
 		}
-	}
-	if err := p.out.checkMemory(t.Len() * inputRowBytes); err != nil {
-		return err
 	}
 
 	// The table also has rows for expired and deleted series, and for the other days of a monthly block.
@@ -59,8 +55,8 @@ func (p *parquetReader) eachLabelSet(ctx context.Context, from, to int64, f labe
 		}
 	}
 
-	p.keys = make([]seriesKey, t.Len())
-	p.out.held += t.Len() * inputRowBytes
+	mapped.Free(p.space, p.keys)
+	p.keys = mapped.Make[seriesKey](p.space, t.Len())
 	var sets *encoding.LabelSets // Of one row group at a time.
 	var groupEnd uint32
 	for row := first; row < end; row++ {
@@ -72,7 +68,7 @@ func (p *parquetReader) eachLabelSet(ctx context.Context, from, to int64, f labe
 			if sets, err = t.UncachedLabelSets(ctx, t.Group(row)); err != nil {
 				return err
 			}
-			if err := cmp.Or(p.out.checkMemory(0), ctx.Err()); err != nil {
+			if err := ctx.Err(); err != nil {
 				return err
 			}
 		}
@@ -107,12 +103,6 @@ func (p *parquetReader) selectMetric(ctx context.Context, name string, f func(ui
 	if err := p.series.Select(ctx, name); err != nil {
 		return err
 	}
-	selected := p.series.Len() * selectedRowBytes
-	p.out.held += selected - p.selected // The listing replaces that of the previous metric.
-	p.selected = selected
-	if err := p.out.checkMemory(selected); err != nil { // For what f makes of it, and for the next input's listing.
-		return err
-	}
 	for i := range p.series.Len() {
 		_, row := p.series.At(i)
 		// A row outside the shard has the zero key. The output's table has no such ID, so writer.find drops it.
@@ -122,7 +112,7 @@ func (p *parquetReader) selectMetric(ctx context.Context, name string, f func(ui
 }
 
 func (p *parquetReader) selectedLabels(ref uint64) (labels.Labels, error) {
-	return p.series.Labels(int(ref), &p.builder)
+	return p.series.Labels(int(ref))
 }
 
 func (p *parquetReader) appendChunks(dst []replicas.Chunk, ref uint64, mint, maxt int64) ([]replicas.Chunk, error) {

@@ -16,12 +16,14 @@ import (
 
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/replicas"
+	"github.com/varvedb/varve/pkg/mapped"
 )
 
 // tsdbReader is the inputReader of a TSDB block. Its references are those of the block's index.
 type tsdbReader struct {
 	indexReader tsdb.IndexReader
 	chunkReader tsdb.ChunkReader
+	space       *mapped.Space
 	omit        func(labels.Labels) bool // See Input.Omit.
 	shard       *[]storage.SeriesRef     // The series to read, or nil for all.
 
@@ -54,7 +56,7 @@ type tsdbSeries struct {
 	set    []byte // Equal for series that differ only in the metric name, or empty if the index cannot tell.
 }
 
-func newTSDBReader(b tsdb.BlockReader, omit func(labels.Labels) bool) (*tsdbReader, error) {
+func newTSDBReader(b tsdb.BlockReader, space *mapped.Space, omit func(labels.Labels) bool) (*tsdbReader, error) {
 	ix, err := openIndex(b)
 	if err != nil {
 		return nil, err
@@ -63,7 +65,7 @@ func newTSDBReader(b tsdb.BlockReader, omit func(labels.Labels) bool) (*tsdbRead
 	if err != nil {
 		return nil, errors.Join(err, ix.Close())
 	}
-	return &tsdbReader{indexReader: ix, chunkReader: data, omit: omit}, nil
+	return &tsdbReader{indexReader: ix, chunkReader: data, space: space, omit: omit}, nil
 }
 
 func (b *tsdbReader) close() error { return errors.Join(b.indexReader.Close(), b.chunkReader.Close()) }
@@ -80,7 +82,8 @@ func (b *tsdbReader) selectShard(ctx context.Context, shard encoding.Shard, part
 	if *partition == nil {
 		refs := make(tsdbPartition, shard.Count)
 		var hasher encoding.Hasher
-		shards := map[string]uint32{}
+		shards := mapped.NewMap[mapped.Text, uint32](b.space)
+		defer shards.Clear()
 		err := b.eachSeries(ctx, func(s tsdbSeries) error {
 			i, err := oncePerSet(shards, s, func() (uint32, error) {
 				ls, err := b.kept(nil, s.ref)
@@ -101,17 +104,18 @@ func (b *tsdbReader) selectShard(ctx context.Context, shard encoding.Shard, part
 // listSeries reads the index once for all metrics, so that the labels of a GPU are decoded and hashed once too.
 func (b *tsdbReader) listSeries(ctx context.Context, from, to int64) error {
 	b.byMetric = map[string][]tsdbMember{}
-	numbers := map[string]uint32{}
+	numbers := mapped.NewMap[mapped.Text, uint32](b.space)
+	defer numbers.Clear()
 	inRange := func(m chunks.Meta) bool { return m.MinTime < to && m.MaxTime >= from }
 	return b.eachSeries(ctx, func(s tsdbSeries) error {
 		set, err := oncePerSet(numbers, s, func() (uint32, error) {
-			b.sets = append(b.sets, tsdbSet{ref: s.ref})
+			b.sets = mapped.Append(b.space, b.sets, tsdbSet{ref: s.ref})
 			return uint32(len(b.sets) - 1), nil
 		})
 		if slices.ContainsFunc(b.metas, inRange) {
 			b.sets[set].inRange = true
 		}
-		b.byMetric[s.metric] = append(b.byMetric[s.metric], tsdbMember{ref: s.ref, set: set})
+		b.byMetric[s.metric] = mapped.Append(b.space, b.byMetric[s.metric], tsdbMember{ref: s.ref, set: set})
 		return err
 	})
 }
@@ -153,13 +157,14 @@ func (b *tsdbReader) selectMetric(_ context.Context, name string, f func(uint64,
 }
 
 // oncePerSet returns the result of compute, which it keeps in known for the other series with the label set of s.
-func oncePerSet(known map[string]uint32, s tsdbSeries, compute func() (uint32, error)) (uint32, error) {
-	if result, ok := known[string(s.set)]; ok {
+func oncePerSet(known *mapped.Map[mapped.Text, uint32], s tsdbSeries, compute func() (uint32, error)) (uint32, error) {
+	key := mapped.TextKey(asString(s.set))
+	if result, ok := known.Get(key); ok {
 		return result, nil
 	}
 	result, err := compute()
 	if len(s.set) > 0 {
-		known[string(s.set)] = result
+		known.Set(key, result)
 	}
 	return result, err
 }

@@ -16,6 +16,7 @@ import (
 	"github.com/varvedb/varve/blocks/replicas"
 	"github.com/varvedb/varve/blocks/samples"
 	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/mapped"
 )
 
 // This file merges the samples of a raw block, one series at a time. A series has a copy in each input that holds it,
@@ -90,7 +91,7 @@ func (w *writer) reportTie() error {
 		return err
 	}
 	w.out.OnTie(ls, w.tie.t)
-	return w.out.checkMemory(0) // The input keeps the labels of the whole row group.
+	return nil
 }
 
 // isMixed reports whether a series was received both with and without a replica label in the block's time range.
@@ -113,22 +114,24 @@ func (w *writer) isMixed(copies []inputSeries) bool {
 	return labeled && unlabeled
 }
 
-// find returns a metric's series from all inputs, sorted by ID, HA replica and input.
-func (w *writer) find(ctx context.Context, metric string) (matches []inputSeries, err error) {
+// find returns a metric's series from all inputs, sorted by ID, HA replica and input. They are valid until the next
+// call.
+func (w *writer) find(ctx context.Context, metric string) ([]inputSeries, error) {
+	w.found = w.found[:0]
 	for i, r := range w.inputs {
 		err := r.selectMetric(ctx, metric, func(ref uint64, k seriesKey) {
-			if _, ok := w.tableRows[k.id]; ok { // Other series lie outside the shard or the time range.
-				matches = append(matches, inputSeries{seriesKey: k, input: int32(i), ref: ref})
+			if w.isInTable(k.id) {
+				w.found = mapped.Append(w.space, w.found, inputSeries{seriesKey: k, input: int32(i), ref: ref})
 			}
 		})
 		if err != nil {
 			return nil, err
 		}
 	}
-	slices.SortFunc(matches, func(a, b inputSeries) int {
+	slices.SortFunc(w.found, func(a, b inputSeries) int {
 		return cmp.Or(a.id.Compare(b.id), cmp.Compare(a.haReplica, b.haReplica), cmp.Compare(a.input, b.input))
 	})
-	return matches, nil
+	return w.found, nil
 }
 
 // detectScale picks the number of decimal places for the metric's values from a subset of its samples.

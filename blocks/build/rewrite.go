@@ -13,6 +13,7 @@ import (
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/scan"
 	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/mapped"
 )
 
 // PlanRewrite plans to rewrite one day of downsampled data, dropping expired and deleted data. After sample backfill,
@@ -48,6 +49,9 @@ func PlanRewrite(blocks ...Block) *Plan {
 	return planCopy(m, in, bindRewriter)
 }
 
+// carryOverCacheBytes is for the metadata of one temporary block. It holds the IDs of a shard of the usual size.
+const carryOverCacheBytes = 16 << 20
+
 // PlanCarryOver is like PlanDownsample for a raw block from which series have expired. It carries over their
 // aggregates, which survive only in the old blocks.
 func PlanCarryOver(raw Block, res downsample.Resolution, old []Block) *Plan {
@@ -80,7 +84,8 @@ func PlanCarryOver(raw Block, res downsample.Resolution, old []Block) *Plan {
 		}
 		m.Labels = raw.Labels // Even if the shard is empty, so that all shards drop the same labels.
 
-		aggregates := Block{Manifest: m, Reader: scan.NewReader(scan.Dir(dir), math.MaxInt64, nil), Tenant: raw.Tenant}
+		reader := scan.NewReader(scan.Dir(dir), carryOverCacheBytes, nil)
+		aggregates := Block{Manifest: m, Reader: reader, Tenant: raw.Tenant}
 		versions := append([]Block{aggregates}, inputs[1:]...)
 		return PlanRewrite(versions...).write(ctx, out)
 	}
@@ -172,7 +177,8 @@ func bindRewriter(w *writer) metricFunc { return (&rewriter{writer: w}).writeMet
 // rewriter copies the rows of blocks without merging or aggregating them again.
 type rewriter struct {
 	*writer
-	buffers []*rowBuffer // Rows of the current series, one buffer per kind.
+	buffers []*rowBuffer  // Rows of the current series, one buffer per kind.
+	listed  []listedRange // Of the current metric.
 }
 
 type rowBuffer struct {
@@ -184,49 +190,78 @@ func newRowBuffer(kind encoding.Kind) *rowBuffer {
 	return &rowBuffer{kind: kind, columns: make([][]int64, len(kind.Columns()))}
 }
 
-// inputRange locates the rows of a series in an input file.
-type inputRange struct {
-	*source.Ref
+// inputFragment is a metric in an input file.
+type inputFragment struct {
 	input    int // Index into Input.Blocks.
 	fragment *scan.Fragment
 	cursor   *scan.Cursor
 }
 
-func (w *rewriter) writeMetric(ctx context.Context, metric string) error {
-	var ranges []inputRange
+// inputRange locates the rows of a series in an input file.
+type inputRange struct {
+	*source.Ref
+	inputFragment
+}
+
+// listedRange is an inputRange without pointers, for a mapped.Space.
+type listedRange struct {
+	source.Ref
+	fragment int // Index into the result of rewriter.list.
+}
+
+// list sets w.listed to the series of a metric in all inputs, sorted by ID and then by input. The caller must close the
+// cursors of the result.
+func (w *rewriter) list(ctx context.Context, metric string) (opened []inputFragment, _ error) {
+	w.listed = w.listed[:0]
 	for i, b := range w.in.Blocks {
 		// A rewrite has no TSDBBlocks, so w.inputs holds exactly one parquetReader for each of w.in.Blocks.
 		input := w.inputs[i].(*parquetReader)
 		matchers := block.MetricSelector(metric)
 		full := scan.FullRanges([]*block.Manifest{b.Manifest})
-		// Read the fragments without a memory budget, and prefetch.
-		fragments, err := b.Reader.Fragments(ctx, nil, b.Tenant, matchers, full, math.MinInt64, scan.MaxTime, true)
+		const prefetch = true
+		fragments, err := b.Reader.UnlistedFragments(ctx, b.Tenant, matchers, full, math.MinInt64, scan.MaxTime, prefetch)
 		if err != nil {
-			return err
+			return nil, err
 		}
 		for _, frag := range fragments {
-			if err := w.out.checkMemory(len(frag.Series) * selectedRowBytes); err != nil {
-				return err
-			}
-			cursor := frag.Cursor(ctx)
-			defer cursor.Close()
-			for k := range frag.Series {
-				s := &frag.Series[k]
-				// The series has another ID in the new block if that drops a replica label.
-				s.ID = input.keys[s.Row].id
-				if _, inShard := w.tableRows[s.ID]; inShard {
-					ranges = append(ranges, inputRange{Ref: s, input: i, fragment: frag, cursor: cursor})
+			err := frag.EachPart(ctx, func(refs []source.Ref) error {
+				for _, ref := range refs {
+					// The series has another ID in the new block if that drops a replica label.
+					ref.ID = input.keys[ref.Row].id
+					if w.isInTable(ref.ID) {
+						w.listed = mapped.Append(w.space, w.listed, listedRange{Ref: ref, fragment: len(opened)})
+					}
 				}
+				return nil
+			})
+			if err != nil {
+				return nil, err
 			}
+			opened = append(opened, inputFragment{input: i, fragment: frag, cursor: frag.Cursor(ctx)})
 		}
 	}
+	slices.SortStableFunc(w.listed, func(a, b listedRange) int { return a.ID.Compare(b.ID) })
+	return opened, nil
+}
 
-	// The sort is stable, so the ranges of a series stay in the order of the inputs.
-	slices.SortStableFunc(ranges, func(a, b inputRange) int { return a.ID.Compare(b.ID) })
+func (w *rewriter) writeMetric(ctx context.Context, metric string) error {
+	opened, err := w.list(ctx, metric)
+	if err != nil {
+		return err
+	}
+	for _, f := range opened {
+		defer f.cursor.Close()
+	}
+
 	sections := sectionWriter{w: w.writer, metric: metric}
 	inputsAreVersions := len(w.manifest.Days) == 0 // From PlanRewrite. Those of PlanMonth are different days.
 	hasEstimates := w.manifest.HasEstimates(block.MetricSelector(metric))
-	for run := range source.Runs(ranges, func(r inputRange) encoding.ID { return r.ID }) {
+	var run []inputRange
+	for listed := range source.Runs(w.listed, func(r listedRange) encoding.ID { return r.ID }) {
+		run = run[:0]
+		for i, r := range listed {
+			run = append(run, inputRange{Ref: &listed[i].Ref, inputFragment: opened[r.fragment]})
+		}
 		first := run[0].input
 		hasOneVersion := first == run[len(run)-1].input
 		copyRanges := w.copyRanges
@@ -258,9 +293,9 @@ func (w *rewriter) copyRanges(sections *sectionWriter, ranges []inputRange) erro
 
 // writeSeries writes the rows in w.buffers.
 func (w *rewriter) writeSeries(sections *sectionWriter, id encoding.ID) error {
-	w.projector.addCopied(w.tableRows[id], w.buffers)
+	w.projector.addCopied(w.tableRow(id), w.buffers)
 	for _, buf := range w.buffers {
-		if err := sections.writeRows(buf.kind, id, w.tableRows[id], buf.columns...); err != nil {
+		if err := sections.writeRows(buf.kind, id, w.tableRow(id), buf.columns...); err != nil {
 			return err
 		}
 		if buf.kind.RowType == encoding.AggregateRows {
@@ -284,7 +319,7 @@ func (w *rewriter) copyRange(sections *sectionWriter, r inputRange) error {
 	if err != nil {
 		return err
 	}
-	return sections.writePoints(r.ID, w.tableRows[r.ID], points)
+	return sections.writePoints(r.ID, w.tableRow(r.ID), points)
 }
 
 func (w *rewriter) buffer(kind encoding.Kind) *rowBuffer {

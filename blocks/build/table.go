@@ -1,7 +1,6 @@
 package build
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -14,6 +13,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/mapped"
 )
 
 // labelSetRef says where a label set was first seen, so that its labels can be read again instead of being held.
@@ -23,11 +23,14 @@ type labelSetRef struct {
 	haReplica int32
 }
 
+// seenSets holds the distinct label sets of the inputs.
+type seenSets = mapped.Map[encoding.ID, labelSetRef]
+
 // labelSets collects the inputs' label sets and label names, and reports whether any series has several HA replicas.
 func (w *writer) labelSets(
 	ctx context.Context, s *spill,
-) (seen map[encoding.ID]labelSetRef, names map[string]bool, hasHAReplicas bool, err error) {
-	seen = map[encoding.ID]labelSetRef{}
+) (seen *seenSets, names map[string]bool, hasHAReplicas bool, err error) {
+	seen = mapped.NewMap[encoding.ID, labelSetRef](w.space)
 	names = map[string]bool{}
 	for i, r := range w.inputs {
 		err := r.eachLabelSet(ctx, w.in.From, w.in.To, func(ref uint64, ls []labels.Label) seriesKey {
@@ -35,11 +38,10 @@ func (w *writer) labelSets(
 			if !w.out.shard.Contains(k.id) {
 				return k
 			}
-			prev, ok := seen[k.id]
+			prev, ok := seen.Get(k.id)
 			switch {
 			case !ok:
-				seen[k.id] = labelSetRef{ref: r.keep(s, ref, ls), input: int32(i), haReplica: k.haReplica}
-				w.out.held += seenRowBytes
+				seen.Set(k.id, labelSetRef{ref: r.keep(s, ref, ls), input: int32(i), haReplica: k.haReplica})
 			case prev.haReplica != k.haReplica:
 				hasHAReplicas = true
 			default:
@@ -89,6 +91,7 @@ func (w *writer) writeTable(ctx context.Context) (err error) {
 	}
 	if hasHAReplicas && len(w.in.KeepReplicaLabels) > 0 {
 		w.hasher.Without = nil
+		seen.Clear()
 		if seen, names, _, err = w.labelSets(ctx, s); err != nil {
 			return err
 		}
@@ -118,22 +121,14 @@ func (w *writer) writeTable(ctx context.Context) (err error) {
 		}
 	}
 
-	if err := w.out.checkMemory(len(seen) * outputRowBytes); err != nil {
-		return err
-	}
-	ids := slices.AppendSeq(make([]encoding.ID, 0, len(seen)), maps.Keys(seen))
-	slices.SortFunc(ids, encoding.ID.Compare)
-	for row, id := range ids {
-		w.tableRows[id] = uint32(row)
-	}
-	return w.encodeTable(ids, names, func(row int) ([]labels.Label, error) {
-		const rowsPerCheck = 256 // The index of each label grows with its distinct values.
-		if row%rowsPerCheck == 0 {
-			if err := cmp.Or(w.out.checkMemory(row*outputRowBytes), ctx.Err()); err != nil {
-				return nil, err
-			}
+	defer seen.Clear()
+	w.tableIDs = slices.AppendSeq(mapped.Make[encoding.ID](w.space, seen.Len())[:0], seen.Keys())
+	slices.SortFunc(w.tableIDs, encoding.ID.Compare)
+	return w.encodeTable(w.tableIDs, names, func(row int) ([]labels.Label, error) {
+		if err := ctx.Err(); err != nil {
+			return nil, err
 		}
-		loc := seen[ids[row]]
+		loc, _ := seen.Get(w.tableIDs[row])
 		return w.inputs[loc.input].kept(s, loc.ref)
 	})
 }
@@ -151,10 +146,10 @@ func (w *writer) onlyReplica() string {
 func isUnlabeled(haReplica string) bool { return strings.Count(haReplica, "\xff") == len(haReplica) }
 
 // changesReplica reports whether Input.Next has one of the label sets under another HA replica.
-func (w *writer) changesReplica(ctx context.Context, seen map[encoding.ID]labelSetRef) (found bool, _ error) {
+func (w *writer) changesReplica(ctx context.Context, seen *seenSets) (found bool, _ error) {
 	compare := func(_ uint64, ls []labels.Label) seriesKey {
 		k := w.key(ls)
-		own, ok := seen[k.id]
+		own, ok := seen.Get(k.id)
 		hadReplicaLabel := ok && !isUnlabeled(w.haReplicas[own.haReplica])
 		if hadReplicaLabel && own.haReplica != k.haReplica {
 			found = true
@@ -166,10 +161,11 @@ func (w *writer) changesReplica(ctx context.Context, seen map[encoding.ID]labelS
 			// Include deleted and expired series, because finding their rows would require reading the data files.
 			b.Manifest = b.WithoutTombstones()
 			b.Expired = nil
-			r := &parquetReader{Block: b, out: &w.out}
+			r := &parquetReader{Block: b, shard: w.out.shard, space: w.space}
 			if err := r.eachLabelSet(ctx, b.From, b.To, compare); err != nil {
 				return false, err
 			}
+			mapped.Free(w.space, r.keys)
 			b.Reader.Release(b.Tenant, b.SeriesTable)
 		}
 	}
@@ -181,7 +177,7 @@ func (w *writer) encodeTable(ids []encoding.ID, names map[string]bool, row func(
 	delete(names, model.MetricNameLabel)
 	w.manifest.Labels = slices.Sorted(maps.Keys(names))
 	w.manifest.LabelSets = len(ids)
-	write := func(dst io.Writer) error { return encoding.WriteTable(dst, ids, w.manifest.Labels, row) }
+	write := func(dst io.Writer) error { return encoding.WriteTable(dst, w.space, ids, w.manifest.Labels, row) }
 	return w.writeTableFile(write, func(r io.ReaderAt, size int64) error {
 		table, err := encoding.OpenTable(r, size)
 		if err != nil {

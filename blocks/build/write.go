@@ -19,6 +19,9 @@ import (
 // A shard is written in two passes. In the first, table.go collects the label sets of all inputs, and writes them as
 // the series table, sorted by ID. The second writes the data files one metric at a time: merge.go does that for raw
 // samples, and rewrite.go for existing aggregates.
+//
+// All series of a node are in one shard, so nothing bounds their number. Whatever a writer lists for each series or
+// label set must therefore be in writer.space, and not in the heap.
 
 // Input describes a raw block to write.
 type Input struct {
@@ -57,37 +60,18 @@ func (in *Input) timeRange() block.TimeRange { return block.TimeRange{From: in.F
 
 // Output says where to write a block's files. It does not affect their content.
 type Output struct {
-	// Dir is the existing directory that receives the files.
+	// Dir is the existing directory that receives the files, and the temporary ones.
 	Dir string
 	// OnFile, if set, is called for each completed file. It may delete the file.
 	OnFile func(block.File) error
 	// OnTie, if set, is called once for each series whose inputs are tied on a sample, with the time of one such sample
 	// in Unix ms. The block keeps only one of the values; see replicas.TieObserver.
 	OnTie func(series labels.Labels, t int64)
-	// CheckMemory, if set, is called as the writer's memory grows, with estimates of the bytes that it holds and of those
-	// that its next step needs. An error ends the write.
-	CheckMemory func(held, next int64) error
 
 	names      map[string]string // If not nil, it remembers base names, so that a rewritten file keeps its own.
 	uploadID   string            // See block.NewUploadID.
 	shard      encoding.Shard    // The shard being written.
-	held       int               // For CheckMemory.
 	otherParts []*block.Manifest // The manifests ("parts") of the shards written so far; see Plan.
-}
-
-// The most memory that one step takes for each label set.
-const (
-	inputRowBytes    = 48  // Reading the series table of an input.
-	seenRowBytes     = 300 // Collecting the distinct label sets of all inputs.
-	outputRowBytes   = 100 // Numbering the rows of the output, or growing a list in the index of one of its labels.
-	selectedRowBytes = 200 // Listing the series of a metric.
-)
-
-func (o *Output) checkMemory(next int) error {
-	if o.CheckMemory == nil {
-		return nil
-	}
-	return o.CheckMemory(int64(o.held), int64(next))
 }
 
 // Block is an existing Parquet block used as input. Each of its files is released from Reader once it is no longer
@@ -113,8 +97,7 @@ func Write(ctx context.Context, out Output, in Input) (*block.Manifest, error) {
 	return PlanRaw(in).Write(ctx, out)
 }
 
-// PlanRaw plans a raw block. Writing a shard holds a few numbers for each label set and distinct label in memory, but
-// not their text, with the index of one metric and a few megabytes of samples.
+// PlanRaw plans a raw block.
 func PlanRaw(in Input) *Plan {
 	m := &block.Manifest{Version: block.Version, From: in.From, To: in.To}
 	m.AddSources(in.Sources...)
@@ -197,6 +180,7 @@ func planCopy(header *block.Manifest, in Input, bind func(w *writer) metricFunc)
 	p.write = func(ctx context.Context, out Output) (_ *block.Manifest, err error) {
 		w := newWriter(out, p.newPart(), in)
 		defer func() { err = errors.Join(err, corruptIfPanicked(recover()), w.close()) }()
+		defer w.space.Close(&err)
 		if err := w.open(ctx, partitions); err != nil {
 			return nil, err
 		}

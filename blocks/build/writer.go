@@ -18,6 +18,7 @@ import (
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/samples"
 	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/mapped"
 )
 
 // writer writes the files of one shard and records them in manifest.
@@ -25,14 +26,17 @@ type writer struct {
 	in             Input
 	out            Output
 	manifest       *block.Manifest
+	space          *mapped.Space
 	inputs         []inputReader
 	hasher         encoding.Hasher
 	haReplicas     []string                // Joined replica label values of each HA replica.
 	haReplicaIndex map[string]int32        // Inverse of haReplicas.
-	tableRows      map[encoding.ID]uint32  // Row in the series table, by ID.
+	tableIDs       []encoding.ID           // The rows of the series table, sorted.
 	files          map[encoding.Kind]*file // Open files.
 	projector      *projector              // Nil unless the block gets a projection.
 	tie            *tie                    // Nil unless the buffered series has one.
+
+	found []inputSeries // The result of find, which reuses it.
 
 	// Buffers reused across series.
 	replicaValues []string
@@ -60,6 +64,7 @@ func (s *columns) add(t, v, start int64) {
 	s.hasStarts = s.hasStarts || start != 0
 }
 
+// newWriter returns a writer. The caller must defer closing both it and its space.
 func newWriter(out Output, m *block.Manifest, in Input) *writer {
 	in.targetFileSize = cmp.Or(in.targetFileSize, defaultFileSize)
 	var shards []Block
@@ -71,16 +76,16 @@ func newWriter(out Output, m *block.Manifest, in Input) *writer {
 		in:             in,
 		out:            out,
 		manifest:       m,
+		space:          mapped.NewSpace(out.Dir),
 		hasher:         encoding.Hasher{Without: source.Union(in.ReplicaLabels, in.KeepReplicaLabels)},
 		haReplicaIndex: map[string]int32{},
-		tableRows:      map[encoding.ID]uint32{},
 		files:          map[encoding.Kind]*file{},
 	}
 }
 
 func (w *writer) open(ctx context.Context, partitions []tsdbPartition) error {
 	for i, b := range w.in.TSDBBlocks {
-		r, err := newTSDBReader(b, w.in.Omit)
+		r, err := newTSDBReader(b, w.space, w.in.Omit)
 		if err != nil {
 			return err
 		}
@@ -95,8 +100,8 @@ func (w *writer) open(ctx context.Context, partitions []tsdbPartition) error {
 	}
 	for _, b := range w.in.Blocks {
 		series := b.Reader.Metrics(b.Tenant, b.Manifest, max(mint, b.From), min(maxt, b.MaxTime()))
-		r := &parquetReader{Block: b, series: series, out: &w.out, builder: labels.NewScratchBuilder(0)}
-		w.inputs = append(w.inputs, r)
+		series.Space = w.space
+		w.inputs = append(w.inputs, &parquetReader{Block: b, series: series, shard: w.out.shard, space: w.space})
 	}
 	return ctx.Err()
 }
@@ -143,6 +148,18 @@ func (w *writer) key(ls []labels.Label) seriesKey {
 		w.haReplicas = append(w.haReplicas, haReplica)
 	}
 	return seriesKey{id: w.hasher.SliceID(ls), haReplica: idx}
+}
+
+// tableRow returns the row of a label set in the series table, which must have it.
+func (w *writer) tableRow(id encoding.ID) uint32 {
+	row, _ := slices.BinarySearchFunc(w.tableIDs, id, encoding.ID.Compare)
+	return uint32(row)
+}
+
+// isInTable reports whether a label set is in the series table. The others lie outside the shard or the time range.
+func (w *writer) isInTable(id encoding.ID) bool {
+	_, ok := slices.BinarySearchFunc(w.tableIDs, id, encoding.ID.Compare)
+	return ok
 }
 
 // begin writes the series table and returns the sorted metric names.

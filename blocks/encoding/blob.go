@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"hash/crc32"
 	"io"
+	"iter"
 	"slices"
 
 	"github.com/klauspost/compress/zstd"
@@ -52,10 +53,10 @@ func (w *blobWriter) add(content []byte) blob {
 
 // addStrings is like add for a list of strings, each after its length. Their size has no limit, so it writes the blob
 // to out as it compresses it, like flush.
-func (w *blobWriter) addStrings(out *countingWriter, list []string) blob {
+func (w *blobWriter) addStrings(out *countingWriter, list iter.Seq[string]) blob {
 	var buf []byte
 	content := func(dst io.Writer) {
-		for _, s := range list {
+		for s := range list {
 			buf = appendString(buf[:0], s)
 			_, _ = dst.Write(buf) // None of the writers below can fail.
 		}

@@ -113,7 +113,7 @@ func TestSeriesTableRoundTrip(t *testing.T) {
 	var file bytes.Buffer
 	names := []string{"pod", "node", "k8s.gpu/type"}
 	rowLabels := func(row int) ([]labels.Label, error) { return labelList(labelSets[row]), nil }
-	if err := WriteTable(&file, ids, names, rowLabels); err != nil {
+	if err := WriteTable(&file, nil, ids, names, rowLabels); err != nil {
 		t.Fatal(err)
 	}
 
@@ -147,7 +147,7 @@ func TestTableWithoutLabels(t *testing.T) {
 	var file bytes.Buffer
 	ids := []ID{{1, 2}}
 	noLabels := func(int) ([]labels.Label, error) { return nil, nil }
-	if err := WriteTable(&file, ids, nil, noLabels); err != nil {
+	if err := WriteTable(&file, nil, ids, nil, noLabels); err != nil {
 		t.Fatal(err)
 	}
 	table, err := OpenTable(bytes.NewReader(file.Bytes()), int64(file.Len()))

@@ -1,6 +1,7 @@
 package encoding
 
 import (
+	"encoding/binary"
 	"fmt"
 	"io"
 	"iter"
@@ -8,6 +9,8 @@ import (
 	"slices"
 
 	"github.com/klauspost/compress/zstd"
+
+	"github.com/varvedb/varve/pkg/mapped"
 )
 
 // A series table stores each row's labels in a Parquet map column, which suits reading all labels of a few rows. For
@@ -19,11 +22,13 @@ type labelBlobs struct{ values, runs blob }
 
 // labelIndexWriter builds the index of one label.
 type labelIndexWriter struct {
-	indexes  map[string]int64 // Values are numbered in the order in which they first appear.
-	values   []string         // They share their bytes with the keys of indexes.
-	runs     []byte
-	current  string // The value of rows [from, to), which are not in runs yet.
-	from, to int
+	space *mapped.Space
+	// Values are numbered in the order in which they first appear. Their text is not kept, but read again from that row.
+	indexes   *mapped.Map[mapped.Text, uint32]
+	firstRows []uint32
+	runs      []byte
+	current   string // The value of rows [from, to), which are not in runs yet.
+	from, to  int
 }
 
 // add sets the value of a row. Rows that are skipped lack the label.
@@ -47,14 +52,17 @@ func (w *labelIndexWriter) endRun() {
 	if w.from == w.to {
 		return
 	}
-	known := int64(len(w.indexes))
-	index, ok := w.indexes[w.current]
+	known := uint32(w.indexes.Len())
+	key := mapped.TextKey(w.current)
+	index, ok := w.indexes.Get(key)
 	if !ok {
 		index = known
-		w.indexes[w.current] = index
-		w.values = append(w.values, w.current)
+		w.indexes.Set(key, index)
+		w.firstRows = mapped.Append(w.space, w.firstRows, uint32(w.from))
 	}
-	w.runs = appendUvarints(w.runs, int64(w.to-w.from), known-index) // Values tend to recur soon or never.
+	var buf [2 * binary.MaxVarintLen32]byte
+	run := appendUvarints(buf[:0], int64(w.to-w.from), int64(known-index)) // Values tend to recur soon or never.
+	w.runs = mapped.Append(w.space, w.runs, run...)
 	w.from = w.to
 }
 

@@ -351,24 +351,22 @@ func (s *LabelSets) Labels(b *labels.ScratchBuilder, metric string, row uint32) 
 
 // Verify reads the whole table from r, and checks that it has the given IDs.
 func (t *SeriesTable) Verify(r io.ReaderAt, want []ID) error {
-	var all []ID
+	if t.Len() != len(want) {
+		return fmt.Errorf("got %d series IDs, but %d were written", t.Len(), len(want))
+	}
 	for group := range t.lastIDs {
 		ids, err := t.ReadIDs(r, group, nil)
 		if err != nil {
 			return err
 		}
-		all = append(all, ids...)
+		if first, end := t.GroupRows(group); !slices.Equal(ids, want[first:end]) {
+			return errors.New("series IDs differ from those written")
+		}
 		if _, err := t.ReadLabelSets(r, group, group+1); err != nil {
 			return err
 		}
 	}
-	if err := t.verifyLabels(r); err != nil {
-		return err
-	}
-	if !slices.Equal(all, want) {
-		return errors.New("series IDs differ from those written")
-	}
-	return nil
+	return t.verifyLabels(r)
 }
 
 // open opens a Parquet file. It defers loading page indexes, and skips the leading magic bytes to save a request.

@@ -58,7 +58,8 @@ func TestTableOfIrregularLabels(t *testing.T) {
 		return b.Labels()
 	}
 	var file bytes.Buffer
-	require.NoError(t, WriteTable(&file, ids, slices.Collect(maps.Keys(names)), func(row int) ([]labels.Label, error) {
+	stored := slices.Collect(maps.Keys(names))
+	require.NoError(t, WriteTable(&file, nil, ids, stored, func(row int) ([]labels.Label, error) {
 		return labelList(toLabels(want[row], "ignored")), nil
 	}))
 	r := bytes.NewReader(file.Bytes())
@@ -96,7 +97,8 @@ func TestTableOfIrregularLabels(t *testing.T) {
 // The metadata has a checksum in the manifest. A flipped bit anywhere else must cause an error or change nothing.
 func TestCorruptTable(t *testing.T) {
 	var file bytes.Buffer
-	require.NoError(t, WriteTable(&file, []ID{{1, 1}, {1, 2}}, []string{"a", "b"}, func(i int) ([]labels.Label, error) {
+	ids := []ID{{1, 1}, {1, 2}}
+	require.NoError(t, WriteTable(&file, nil, ids, []string{"a", "b"}, func(i int) ([]labels.Label, error) {
 		// The values of b are too long to be inlined in the metadata, so bits of its index get flipped too.
 		return labelList(labels.FromStrings("a", "x", "b", strings.Repeat(fmt.Sprint(i), maxInlineBytes))), nil
 	}))

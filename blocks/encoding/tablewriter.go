@@ -1,9 +1,11 @@
 package encoding
 
 import (
+	"cmp"
 	"encoding/binary"
 	"fmt"
 	"io"
+	"iter"
 	"maps"
 	"slices"
 
@@ -12,6 +14,8 @@ import (
 	"github.com/parquet-go/parquet-go/encoding/thrift"
 	"github.com/parquet-go/parquet-go/format"
 	"github.com/prometheus/prometheus/model/labels"
+
+	"github.com/varvedb/varve/pkg/mapped"
 )
 
 // The leaf columns of a series table. Labels are stored as a map, so that the cost of a table depends only on the
@@ -54,11 +58,14 @@ const (
 
 // WriteTable writes a block's series table, with one row per ID. ids must be sorted. Only the labels in names, which
 // must not include __name__, are stored. rowLabels may reuse its slice, but the strings must stay valid until the call
-// returns. WriteTable refers to them instead of copying them, so they need not be in the heap.
-func WriteTable(out io.Writer, ids []ID, names []string, rowLabels func(row int) ([]labels.Label, error)) error {
+// returns. WriteTable refers to them instead of copying them, so they need not be in the heap. It may ask for a row
+// again. What grows with the number of rows is kept in space.
+func WriteTable(
+	out io.Writer, space *mapped.Space, ids []ID, names []string, rowLabels func(row int) ([]labels.Label, error),
+) error {
 	w := tableWriter{out: countingWriter{w: out}, index: make(map[string]*labelIndexWriter, len(names))}
 	for _, name := range names {
-		w.index[name] = &labelIndexWriter{indexes: map[string]int64{}}
+		w.index[name] = &labelIndexWriter{space: space, indexes: mapped.NewMap[mapped.Text, uint32](space)}
 	}
 	w.out.write([]byte(magic))
 	for row, id := range ids {
@@ -75,7 +82,7 @@ func WriteTable(out io.Writer, ids []ID, names []string, rowLabels func(row int)
 		}
 	}
 
-	w.writeIndex(ids)
+	w.writeIndex(ids, rowLabels)
 	w.meta.Version = 1
 	w.meta.Schema = tableSchema()
 	return w.out.endParquet(&w.meta)
@@ -173,7 +180,7 @@ const labelsKey = "varve.labels"
 
 // writeIndex writes the last ID of each row group, and the index of each label that some row has.
 // The index of a label holds its distinct values and the runs of rows that have each; see labelIndexWriter.
-func (w *tableWriter) writeIndex(ids []ID) {
+func (w *tableWriter) writeIndex(ids []ID, rowLabels func(row int) ([]labels.Label, error)) {
 	var directory []byte
 	end := int64(0)
 	for _, group := range w.meta.RowGroups {
@@ -186,12 +193,35 @@ func (w *tableWriter) writeIndex(ids []ID) {
 		if index := w.index[name]; index.to > 0 {
 			index.extend(len(ids), "") // The rows from index.to on lack the label.
 			index.endRun()
+			index.indexes.Clear()
 			directory = appendString(directory, name)
-			directory = blobs.addStrings(&w.out, index.values).appendTo(directory)
+			directory = blobs.addStrings(&w.out, w.valuesIn(index.firstRows, name, rowLabels)).appendTo(directory)
 			directory = blobs.add(index.runs).appendTo(directory)
 		}
 	}
 	w.meta.KeyValueMetadata = []format.KeyValue{{Key: labelsKey, Value: blobs.finish(&w.out, directory)}}
+}
+
+// valuesIn yields the value of a label in each of the rows. It leaves any error in w.out.
+func (w *tableWriter) valuesIn(
+	rows []uint32, name string, rowLabels func(row int) ([]labels.Label, error),
+) iter.Seq[string] {
+	return func(yield func(string) bool) {
+		for _, row := range rows {
+			ls, err := rowLabels(int(row))
+			if err != nil {
+				w.out.err = cmp.Or(w.out.err, fmt.Errorf("read labels of series %d: %w", row, err))
+				return
+			}
+			value := ""
+			if i := slices.IndexFunc(ls, func(l labels.Label) bool { return l.Name == name }); i >= 0 {
+				value = ls[i].Value
+			}
+			if !yield(value) {
+				return
+			}
+		}
+	}
 }
 
 // dictionaryColumn buffers the strings of one column chunk.

@@ -33,7 +33,7 @@ type Writer struct {
 
 	directory directory
 	blobs     blobWriter
-	runs      []Run // Runs of the open section; nil if no section is open.
+	runs      []Run // Runs of the open section that are in no part yet; nil if no section is open.
 	rows      int64 // Rows in the file.
 
 	meta             format.FileMetaData     // Describes the completed row groups.
@@ -126,12 +126,7 @@ func (w *Writer) End() error {
 	if w.runs == nil {
 		return nil
 	}
-	section := w.section()
-	before := len(w.blobs.data)
-	for runs := range slices.Chunk(w.runs, partSeries) {
-		section.parts = append(section.parts, newPart(runs, &w.blobs))
-	}
-	section.bytes += int64(len(w.blobs.data) - before)
+	w.endPart()
 	w.runs = nil
 
 	for _, c := range w.numbers {
@@ -148,6 +143,25 @@ func (w *Writer) End() error {
 	return w.endGroup()
 }
 
+// endPart adds the pending runs to the index of the section.
+func (w *Writer) endPart() {
+	if len(w.runs) == 0 {
+		return
+	}
+	section := w.section()
+	before := len(w.blobs.data)
+	section.parts = append(section.parts, newPart(w.runs, &w.blobs))
+	section.bytes += int64(len(w.blobs.data) - before)
+	w.runs = w.runs[:0]
+}
+
+func (w *Writer) addRun(r Run) {
+	if len(w.runs) == partSeries {
+		w.endPart()
+	}
+	w.runs = append(w.runs, r)
+}
+
 func (w *Writer) section() *directoryEntry { return &w.directory.entries[len(w.directory.entries)-1] }
 
 func (w *Writer) groupRows() int64 { return w.rows - w.meta.NumRows }
@@ -161,7 +175,7 @@ func (w *Writer) Write(id ID, row uint32, data ...[]int64) error {
 	if len(times) == 0 {
 		return nil
 	}
-	w.runs = append(w.runs, Run{Row: row, N: uint32(len(times)), MinTime: times[0], MaxTime: times[len(times)-1]})
+	w.addRun(Run{Row: row, N: uint32(len(times)), MinTime: times[0], MaxTime: times[len(times)-1]})
 	w.directory.checksum.addColumns(data[:len(w.numbers)])
 	return w.writeRows(id, data)
 }
@@ -173,12 +187,15 @@ func (w *Writer) WriteChunk(id ID, row uint32, mint, maxt int64, chunk []byte) e
 		w.runs[n-1].N++
 		w.runs[n-1].MaxTime = maxt
 	} else {
-		w.runs = append(w.runs, Run{Row: row, N: 1, MinTime: mint, MaxTime: maxt})
+		w.addRun(Run{Row: row, N: 1, MinTime: mint, MaxTime: maxt})
 	}
 	w.directory.checksum.addChunk(chunk)
 	w.chunks.write(chunk)
 	return w.writeRows(id, [][]int64{{mint}})
 }
+
+// maxRowGroupSeries bounds the dictionary of IDs, which takes most of the memory if series have few rows each.
+const maxRowGroupSeries = 64 << 10
 
 // writeRows appends rows of one series to the key and numeric columns.
 func (w *Writer) writeRows(id ID, data [][]int64) error {
@@ -192,7 +209,7 @@ func (w *Writer) writeRows(id ID, data [][]int64) error {
 	w.minTime, w.maxTime = min(w.minTime, times[0]), max(w.maxTime, times[len(times)-1])
 	w.section().rows += int64(len(times))
 	w.rows += int64(len(times))
-	if w.groupRows() < w.MaxRowGroupRows {
+	if w.groupRows() < w.MaxRowGroupRows && len(w.series.lookup) < maxRowGroupSeries {
 		return nil
 	}
 	return w.endGroup()

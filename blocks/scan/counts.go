@@ -12,6 +12,7 @@ import (
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/mapped"
 )
 
 // HourlyCounts holds the number of samples that a series has in each hour of a UTC day. It tells whether two copies of
@@ -49,7 +50,7 @@ func (c HourlyCounts) HasMostOf(o HourlyCounts) bool {
 // value is empty.
 type SampleCounts struct {
 	replicaLabels []string
-	byHash        map[uint64]HourlyCounts
+	byHash        *mapped.Map[uint64, HourlyCounts]
 }
 
 // Of returns the counts of a series, and whether it has any samples.
@@ -57,8 +58,7 @@ func (c SampleCounts) Of(ls labels.Labels) (_ HourlyCounts, ok bool) {
 	if c.IsEmpty() {
 		return HourlyCounts{}, false
 	}
-	counts, ok := c.byHash[c.hash(ls)]
-	return counts, ok
+	return c.byHash.Get(c.hash(ls))
 }
 
 // Has reports whether a series has any samples.
@@ -68,7 +68,7 @@ func (c SampleCounts) Has(ls labels.Labels) bool {
 }
 
 // IsEmpty reports whether there are no series.
-func (c SampleCounts) IsEmpty() bool { return len(c.byHash) == 0 }
+func (c SampleCounts) IsEmpty() bool { return c.byHash.Len() == 0 }
 
 // hash includes the metric name, which Labels.HashWithoutLabels would drop.
 func (c SampleCounts) hash(ls labels.Labels) uint64 {
@@ -76,12 +76,13 @@ func (c SampleCounts) hash(ls labels.Labels) uint64 {
 }
 
 // CountSamples counts the unmasked samples in the raw or downsampled blocks of one day. If include is not nil, it
-// selects the series. For each series and hour, the block and the HA replica with the most samples count.
+// selects the series. For each series and hour, the block and the HA replica with the most samples count. The result is
+// kept in space.
 func (r *Reader) CountSamples(
-	ctx context.Context, tenant string, blocks []*block.Manifest, replicaLabels []string,
+	ctx context.Context, space *mapped.Space, tenant string, blocks []*block.Manifest, replicaLabels []string,
 	include func(labels.Labels) bool,
 ) (SampleCounts, error) {
-	all := SampleCounts{replicaLabels: replicaLabels, byHash: map[uint64]HourlyCounts{}}
+	all := SampleCounts{replicaLabels: replicaLabels, byHash: mapped.NewMap[uint64, HourlyCounts](space)}
 	for _, m := range blocks {
 		all.replicaLabels = source.Union(all.replicaLabels, m.RemovedReplicaLabels)
 	}
@@ -89,14 +90,15 @@ func (r *Reader) CountSamples(
 		columns := []encoding.Column{encoding.Count}
 		ranges := []Range{{TimeRange: m.TimeRange(), Manifest: m, Columns: columns, Histograms: true}}
 		for _, metric := range m.MetricNames() { // One at a time, to bound the memory.
-			soFar := map[uint64]HourlyCounts{} // A series can be in several files.
+			soFar := mapped.NewMap[uint64, HourlyCounts](space) // A series can be in several files.
 			count := func(ls labels.Labels, cursor *Cursor, ref source.Ref) error {
 				if include != nil && !include(ls) {
 					return nil
 				}
-				counts := soFar[ls.Hash()]
+				hash := ls.Hash()
+				counts, _ := soFar.Get(hash)
 				err := cursor.countSamples(ref, &counts)
-				soFar[ls.Hash()] = counts
+				soFar.Set(hash, counts)
 				all.raise(ls, counts)
 				return err
 			}
@@ -104,6 +106,7 @@ func (r *Reader) CountSamples(
 			if err != nil {
 				return SampleCounts{}, err
 			}
+			soFar.Clear()
 		}
 	}
 	return all, nil
@@ -115,10 +118,11 @@ func (c SampleCounts) raise(ls labels.Labels, counts HourlyCounts) {
 		return
 	}
 	hash := c.hash(ls)
-	for hour, n := range c.byHash[hash] {
+	known, _ := c.byHash.Get(hash)
+	for hour, n := range known {
 		counts[hour] = max(counts[hour], n)
 	}
-	c.byHash[hash] = counts
+	c.byHash.Set(hash, counts)
 }
 
 // countSamples adds the unmasked samples that the rows of a series hold or summarize to counts. A row of native
@@ -151,9 +155,10 @@ func (c *Cursor) countSamples(ref source.Ref, counts *HourlyCounts) error {
 // aggregates. Their raw samples have expired, so their aggregates would be replaced by those of the new samples alone.
 // Series that may have estimated aggregates are not closed, because the compactor combines those with new samples.
 //
-// raw and downsampled are the live blocks of the day, sorted by start time.
+// raw and downsampled are the live blocks of the day, sorted by start time. The result is kept in space.
 func (r *Reader) ClosedSeries(
-	ctx context.Context, tenant string, day block.TimeRange, raw, downsampled []*block.Manifest, replicaLabels []string,
+	ctx context.Context, space *mapped.Space, tenant string, day block.TimeRange, raw, downsampled []*block.Manifest,
+	replicaLabels []string,
 ) (SampleCounts, error) {
 	isExpired := catalog.ExpiredSeries(day, raw, downsampled, nil)
 	if isExpired == nil {
@@ -163,7 +168,7 @@ func (r *Reader) ClosedSeries(
 	for _, m := range downsampled {
 		estimated = block.UnionFilters(estimated, m.Estimated)
 	}
-	return r.CountSamples(ctx, tenant, downsampled, replicaLabels, func(ls labels.Labels) bool {
+	return r.CountSamples(ctx, space, tenant, downsampled, replicaLabels, func(ls labels.Labels) bool {
 		isEstimated := slices.ContainsFunc(estimated, func(f block.Filter) bool { return f.Hides(ls) })
 		return !isEstimated && isExpired(ls)
 	})

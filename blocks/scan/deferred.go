@@ -78,6 +78,36 @@ func (f *Fragment) each(ctx context.Context, yield func(source.Ref) bool) error 
 	return nil
 }
 
+// EachPart calls visit with the series in order, a few thousand at a time. visit must not retain the slice.
+func (f *Fragment) EachPart(ctx context.Context, visit func([]source.Ref) error) error {
+	if f.deferred == nil {
+		return visit(f.Series)
+	}
+	s := *f.deferred
+	var refs []source.Ref
+	for part := range slices.Chunk(f.deferred.parts, 1) {
+		s.parts = part
+		refs = slices.Grow(refs[:0], part[0].Series)
+		err := f.find(ctx, s, func(ref source.Ref) bool {
+			refs = append(refs, ref)
+			return true
+		})
+		if err != nil {
+			return err
+		}
+		if len(refs) == 0 {
+			continue
+		}
+		if err := f.setStoredIDs(ctx, refs); err != nil {
+			return err
+		}
+		if err := visit(refs); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 // sample returns about n evenly spaced series, with only their IDs and rows. If they are deferred, it also counts the
 // matching series of other metrics.
 func (f *Fragment) sample(ctx context.Context, n int) (refs []source.Ref, _ error) {

@@ -1,6 +1,7 @@
 package scan
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -40,6 +41,7 @@ type Range struct {
 	shard    encoding.Shard // Selects series by their stored IDs.
 	limit    int            // Unless zero, the lookup may stop once a file has more series.
 	mayDefer bool           // See Fragment.deferred. It needs the stored IDs, and no limit.
+	unlisted bool           // See Reader.UnlistedFragments.
 	allFiles bool           // Read files of every row type.
 }
 
@@ -186,38 +188,53 @@ func (r *Reader) Fragments(
 	return fragments, nil
 }
 
+// UnlistedFragments is like Fragments for a job that may visit any number of series. It needs no budget, because the
+// series of its fragments are available only through EachPart.
+func (r *Reader) UnlistedFragments(
+	ctx context.Context, tenant string, matchers []*labels.Matcher, ranges []Range, mint, maxt int64, prefetch bool,
+) ([]*Fragment, error) {
+	ranges = slices.Clone(ranges)
+	for i := range ranges {
+		ranges[i].unlisted = true
+	}
+	return r.Fragments(ctx, nil, tenant, matchers, ranges, mint, maxt, prefetch)
+}
+
 // EachSeries calls f for each series of each fragment that Fragments finds, with its labels and a cursor for its rows.
+// It holds the labels of one row group at a time.
 func (r *Reader) EachSeries(
 	ctx context.Context, tenant string, matchers []*labels.Matcher, ranges []Range, mint, maxt int64,
 	f func(labels.Labels, *Cursor, source.Ref) error,
 ) error {
-	fragments, err := r.Fragments(ctx, nil, tenant, matchers, ranges, mint, maxt, true)
+	fragments, err := r.UnlistedFragments(ctx, tenant, matchers, ranges, mint, maxt, true)
 	if err != nil {
 		return err
 	}
-	builder := labels.NewScratchBuilder(32)
+	var group labelGroup
 	for _, frag := range fragments {
 		cursor := frag.Cursor(ctx)
-		groups := pinnedGroups{}
-		for _, ref := range frag.Series {
-			ls, err := groups.get(ctx, frag, ref.Row, &builder)
-			if err != nil {
-				return err
+		err := frag.EachPart(ctx, func(refs []source.Ref) error {
+			for _, ref := range refs {
+				ls, err := group.get(ctx, frag, ref.Row)
+				if err != nil {
+					return err
+				}
+				if err := cmp.Or(f(ls, cursor, ref), ctx.Err()); err != nil {
+					return err
+				}
 			}
-			if err := f(ls, cursor, ref); err != nil {
-				return err
-			}
-			if err := ctx.Err(); err != nil {
-				return err
-			}
-		}
+			return nil
+		})
 		cursor.Close()
+		if err != nil {
+			return err
+		}
 	}
 	return nil
 }
 
-// EachFragment calls f for each matching fragment in a block. It works one file at a time, because the row ranges of a
-// whole monthly block may not fit in memory.
+// EachFragment calls f for each matching fragment in a block, one file at a time. A large fragment is passed once for
+// each part of its series, which f must not retain.
 func (r *Reader) EachFragment(
 	ctx context.Context, tenant string, m *block.Manifest, matchers []*labels.Matcher, mint, maxt int64,
 	f func(*Fragment),
@@ -229,12 +246,21 @@ func (r *Reader) EachFragment(
 		for file := range slices.Chunk(sr.Data, 1) {
 			view := *sr.Manifest
 			view.Data = file
-			fragments, err := r.Fragments(ctx, nil, tenant, matchers, FullRanges([]*block.Manifest{&view}), mint, maxt, false)
+			ranges := FullRanges([]*block.Manifest{&view})
+			fragments, err := r.UnlistedFragments(ctx, tenant, matchers, ranges, mint, maxt, false)
 			if err != nil {
 				return err
 			}
 			for _, frag := range fragments {
-				f(frag)
+				err := frag.EachPart(ctx, func(refs []source.Ref) error {
+					part := *frag
+					part.Series, part.deferred = refs, nil
+					f(&part)
+					return nil
+				})
+				if err != nil {
+					return err
+				}
 			}
 		}
 	}
@@ -279,7 +305,7 @@ func (r *Reader) findInBlock(
 			return false, err
 		}
 		// To save memory, a fragment with many series keeps only the search, and lists them later; see deferred.go.
-		if sr.mayDefer && s.worthDeferring() {
+		if sr.unlisted || (sr.mayDefer && s.worthDeferring()) {
 			err = frag.loadOrDefer(ctx, s)
 		} else {
 			err = frag.load(ctx, s, limit)

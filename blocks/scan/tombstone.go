@@ -6,11 +6,13 @@ import (
 	"slices"
 
 	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/replicas"
 	"github.com/varvedb/varve/blocks/source"
 )
 
@@ -243,6 +245,31 @@ func (r *Reader) EachAggregated(
 		return nil
 	}
 	return r.EachSeries(ctx, tenant, matchers, ranges, math.MinInt64, MaxTime, visit)
+}
+
+// EachRaw is like EachAggregated for the series that have unmasked samples in the range of a raw block.
+func (r *Reader) EachRaw(
+	ctx context.Context, tenant string, sr Range, matchers []*labels.Matcher, f func(ls labels.Labels, first, last int64),
+) error {
+	mint, maxt := sr.TimeRange.From, sr.TimeRange.MaxTime()
+	var it chunkenc.Iterator
+	var table Columns
+	visit := func(ls labels.Labels, cursor *Cursor, ref source.Ref) error {
+		table = Columns{Fragment: *cursor.frag, ctx: ctx, cursor: cursor}
+		chunks := []replicas.Chunk{table.chunk(ref, mint, maxt)}
+		source.Mask(chunks, table.MaskedRanges(ref.Row))
+		it = replicas.Merge(chunks, mint, maxt).Iterator(it)
+		if it.Next() == chunkenc.ValNone {
+			return it.Err()
+		}
+		first, last := it.AtT(), it.AtT()
+		for it.Next() != chunkenc.ValNone {
+			last = it.AtT()
+		}
+		f(ls, first, last)
+		return it.Err()
+	}
+	return r.EachSeries(ctx, tenant, matchers, []Range{sr}, mint, maxt, visit)
 }
 
 // extent returns the first and last sample time of the unmasked downsampled rows of rr that overlap tr. If there are

@@ -72,11 +72,14 @@ func (b *Builder) Reset() {
 	b.samples = 0
 }
 
-// maxPartStates bounds the memory of a Builder and of a Reader.
-const maxPartStates = 4 << 20
+// These bound the memory of a Builder and of a Reader. Short-lived series reach the second limit first.
+const (
+	maxPartStates = 4 << 20
+	maxPartSeries = 64 << 10
+)
 
 // IsFull reports whether the next series should start another part.
-func (b *Builder) IsFull() bool { return b.states >= maxPartStates }
+func (b *Builder) IsFull() bool { return b.states >= maxPartStates || len(b.entries) >= maxPartSeries }
 
 // Add adds the next series of the part.
 func (b *Builder) Add(s Series) {

@@ -474,7 +474,6 @@ func (s *server) initCompactor() (err error) {
 		Bucket:        s.bucket,
 		Catalog:       s.catalog,
 		Reload:        s.reloadTombstonesEverywhere,
-		QueryMemory:   s.queries.Used,
 		Uptime:        s.uptime,
 		Retention:     s.retention,
 		ReplicaLabels: s.flags.ReplicaLabelsOf,

@@ -81,7 +81,7 @@ func buildBlocks(b testing.TB, gpus, n int) (objects memObjects, blocks []*block
 			active[row].labels.Range(func(l labels.Label) { list = append(list, l) })
 			return list, nil
 		}
-		check(b, encoding.WriteTable(&table, ids, names, labelsAt))
+		check(b, encoding.WriteTable(&table, nil, ids, names, labelsAt))
 		w := encoding.NewWriter(&file, encoding.Kind{})
 		for _, metric := range []string{"energy", "util"} {
 			check(b, w.Begin(metric))
