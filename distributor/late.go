@@ -37,6 +37,7 @@ type lateTenant struct {
 	inReport *lateWindows // Those that ReportLate is writing, or nil.
 	changes  int64        // Counts the events that call for a new claim.
 	claim    claim        // INVARIANT: It is stored in objects.
+	next     claim        // The one that is being written to replace claim, or else the same.
 	growth   int          // See maxClaimGrowth.
 
 	writing  sync.Mutex // Guards the rest, and is taken before lateSamples.mu.
@@ -174,7 +175,8 @@ func (d *Distributor) noteLate(ctx context.Context, tenant string, req *request)
 	return d.renewClaim(ctx, l, change)
 }
 
-// add summarizes the stored samples of a request up to the threshold, and reports whether the claim covers them.
+// add summarizes the stored samples of a request up to the threshold, and reports whether they are claimed. The
+// stored claim must cover them, and so must the next one, because the stored one is deleted once that is written.
 func (l *lateTenant) add(req *request, threshold, now int64, clusterLabels []string) (isClaimed bool) {
 	isClaimed = true
 	remaining := l.claim.expires - now
@@ -198,7 +200,7 @@ func (l *lateTenant) add(req *request, threshold, now int64, clusterLabels []str
 			if index := t / lateWindowWidth; index != key.index || cluster != key.cluster {
 				key = lateKey{cluster: cluster, index: index}
 				w = l.windows.window(key, e.String)
-				isClaimed = isClaimed && isValid && l.claim.coversWindow(index)
+				isClaimed = isClaimed && isValid && l.claim.coversWindow(index) && l.next.coversWindow(index)
 				lastMetric = ""
 			}
 			w.MinTime = min(w.MinTime, t)
@@ -206,7 +208,7 @@ func (l *lateTenant) add(req *request, threshold, now int64, clusterLabels []str
 			w.Stored = now
 			if metric != lastMetric {
 				l.windows.addMetric(w, metric)
-				isClaimed = isClaimed && l.claim.coversMetric(metric)
+				isClaimed = isClaimed && l.claim.coversMetric(metric) && l.next.coversMetric(metric)
 				lastMetric = metric
 			}
 		}

@@ -164,6 +164,33 @@ func TestRequestsShareClaims(t *testing.T) {
 	require.Equal(t, before+1, uploads.Load())
 }
 
+// If requests had to wait for a renewal, they would call for the next, and a sender with several shards would never
+// find a claim again.
+func TestRenewalDoesNotHoldUpClaimedRequests(t *testing.T) {
+	s := newTestServer(t, nil)
+	bkt := objstore.NewInMemBucket()
+	duringUpload := func() {}
+	s.SetCatalog(catalog.New(uploadHook{bkt, func() { duringUpload() }}))
+	write := func(metric string) int {
+		return s.writeBefore(remotewrite.Protocol1, metric, 1, lateWindowWidth).code
+	}
+	require.Equal(t, http.StatusNoContent, write("x"))
+
+	duringUpload = func() {
+		code := make(chan int, 1)
+		go func() { code <- write("x") }()
+		select {
+		case got := <-code:
+			require.Equal(t, http.StatusNoContent, got)
+			requireQueued(t, bkt, "x", lateWindowWidth)
+		case <-time.After(10 * time.Second):
+			t.Error("a request that both claims cover waits for the upload")
+		}
+		duringUpload = func() {}
+	}
+	require.Equal(t, http.StatusNoContent, write("y"))
+}
+
 func TestClaimSurvivesAKillInABucketOutage(t *testing.T) {
 	dir := t.TempDir()
 	bkt := objstore.NewInMemBucket()

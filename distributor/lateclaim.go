@@ -134,22 +134,24 @@ func (d *Distributor) replaceClaim(ctx context.Context, l *lateTenant, change in
 		next.metrics = nil
 	}
 	l.claimed = l.changes
-	l.claim = claim{} // The old claim is about to be deleted, and may cover what the next does not.
+	l.next = next
 	d.late.mu.Unlock()
 
 	var stored []claimObject
+	l.claimErr = nil
 	if len(next.spans) > 0 {
 		stored = make([]claimObject, 1)
 		stored[0], l.claimErr = d.storeClaim(ctx, l.name, next)
-		if l.claimErr != nil {
-			return nil, l.claimErr
-		}
 	}
-	l.claimErr = nil
-	obsolete, l.objects = l.objects, stored
+
 	d.late.mu.Lock()
 	defer d.late.mu.Unlock()
+	if l.claimErr != nil {
+		l.next = l.claim
+		return nil, l.claimErr
+	}
 	l.claim = next
+	obsolete, l.objects = l.objects, stored
 	return obsolete, nil
 }
 
