@@ -122,3 +122,34 @@ func TestFirstValueSurvivesUploadsAndMerges(t *testing.T) {
 		}
 	}
 }
+
+func TestRejectedValueLosesInUploadsWithoutAWriteQuorum(t *testing.T) {
+	env := &testEnv{t: t, bucket: newMemBucket(), want: map[string]string{}}
+	ls, at := labels.FromStrings("__name__", "x"), testDay.UnixMilli()
+	env.want[fmt.Sprint(ls, at)] = "1"
+	cat := catalog.New(env.bucket)
+	require.NoError(t, cat.Create(t.Context(), tenant))
+	for i, value := range []float64{2, 1, 1} { // The ingester that has missed the sample is the first to cut its block.
+		b, err := tsdb.OpenBlock(nil, blocktest.Write(t, func(app storage.AppenderV2) {
+			_, err := app.Append(0, ls, 0, at, value, nil, nil, storage.AppendV2Options{})
+			require.NoError(t, err)
+		}), nil, nil)
+		require.NoError(t, err)
+		defer b.Close()
+
+		dir, tr := t.TempDir(), block.UTCDays.Base(at)
+		source := block.NewToken(testDay.Add(3*time.Hour + time.Duration(i)*time.Minute))
+		in := build.Input{From: tr.From, To: tr.To, TSDBBlocks: []tsdb.BlockReader{b}, Sources: []ulid.ULID{source}}
+		upload := func(f block.File) error { return catalog.UploadFile(t.Context(), env.bucket, tenant, dir, f) }
+		m, err := build.Write(t.Context(), build.Output{Dir: dir, OnFile: upload}, in)
+		require.NoError(t, err)
+		require.NoError(t, cat.UploadManifest(t.Context(), tenant, m))
+		_, err = cat.Add(t.Context(), tenant, []*block.Manifest{m}, func(*catalog.Version) (*catalog.Commit, error) {
+			return &catalog.Commit{Kind: catalog.KindUpload}, nil
+		})
+		require.NoError(t, err)
+	}
+	env.requireSamples()
+	env.compactAt(env.newCompactor(afterWait), afterWait)
+	env.requireSamples()
+}

@@ -40,8 +40,8 @@ type Manifest struct {
 	//
 	// INVARIANT: sorted.
 	Sources []ulid.ULID `json:"sources,omitzero"`
-	// WriteQuorum is set in the upload of an ingester whose samples were acknowledged only if that many ingesters had
-	// them. All samples of other blocks count as acknowledged.
+	// WriteQuorum is set in an ingester's upload, whose samples were acknowledged only if that many ingesters had them.
+	// Read it with Quorum.
 	WriteQuorum int `json:"write_quorum,omitempty"`
 	// OpeningSources are those of a raw block's Sources that may have changed its first hour.
 	// HA deduplication of the preceding block looks into that hour, and records what it saw in its NextSources.

@@ -123,6 +123,16 @@ func (m *Manifest) OldestTime() int64 {
 	return 1
 }
 
+// Quorum returns how many blocks like m must have a value to show that it was acknowledged.
+func (m *Manifest) Quorum() int {
+	// Earlier releases did not store the quorum, and their uploads too may have a value that two other ingesters rejected.
+	isUpload := len(m.Sources) == 1 && !m.Disposable && m.TimeRange() != UTCDays.Day(m.From)
+	if m.WriteQuorum == 0 && isUpload {
+		return 2
+	}
+	return max(1, m.WriteQuorum)
+}
+
 // NewestTime returns the newest timestamp up to limit in the ULIDs of sources, in Unix milliseconds. It approximates
 // when that data first reached the bucket.
 // The limit lets callers ignore IDs from a clock that was ahead.

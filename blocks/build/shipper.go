@@ -70,10 +70,7 @@ func (s Shipper) Upload(
 		in.From, in.To = tr.From, tr.To
 		u := s.Progress[tr]
 		if u == nil {
-			u = &upload{names: map[string]string{}, uploaded: map[string]bool{}}
-			if s.ReplicationFactor > 1 {
-				u.writeQuorum = s.ReplicationFactor/2 + 1
-			}
+			u = &upload{names: map[string]string{}, uploaded: map[string]bool{}, writeQuorum: s.ReplicationFactor/2 + 1}
 			s.Progress[tr] = u
 		}
 		err := u.resume(ctx, cat, tenant, dir, in, s.edit(meta, tr))

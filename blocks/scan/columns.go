@@ -93,7 +93,7 @@ func (c *Columns) AppendChunks(dst []replicas.Chunk, ref source.Ref, mint, maxt 
 func (c *Columns) chunk(ref source.Ref, mint, maxt int64) replicas.Chunk {
 	mint, maxt = c.Bounds(mint, maxt)
 	rows := &rawRows{table: c, ref: ref, mint: mint, maxt: maxt}
-	stored := replicas.Stored{Since: c.manifest.OldestTime(), Quorum: c.manifest.WriteQuorum}
+	stored := replicas.Stored{Since: c.manifest.OldestTime(), Quorum: c.manifest.Quorum()}
 	return replicas.Chunk{Samples: rows, MinTime: mint, MaxTime: maxt, Weight: 1, Stored: stored}
 }
 
