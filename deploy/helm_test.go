@@ -265,6 +265,7 @@ func TestHelm(t *testing.T) {
 				require.Equal(t, []string{name}, r.selected(w.selector))
 				require.Contains(t, r.accounts, w.Spec.ServiceAccountName)
 				checkRestricted(t, w.Spec)
+				require.Contains(t, w.Spec.Containers[0].Env, corev1.EnvVar{Name: "TMPDIR", Value: "/var/lib/varve"})
 				checkPorts(t, w.Spec.Containers[0], r.policies["varve"].Spec)
 				checkConfig(t, varve, r, w)
 			}

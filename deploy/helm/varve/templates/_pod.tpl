@@ -158,8 +158,9 @@ spec:
         {{- end }}
         {{- end }}
         {{- with $pod.extraArgs }}{{ toYaml . | nindent 8 }}{{ end }}
-      {{- if or $cluster $pod.extraEnv }}
       env:
+        {{- /* The root file system is read-only, and commands such as "varve bucket usage" need temporary files. */}}
+        - {name: TMPDIR, value: /var/lib/varve}
         {{- if $cluster }}
         - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
         - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
@@ -168,7 +169,6 @@ spec:
         - {name: NODE_ZONE, valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}}
         {{- end }}
         {{- with $pod.extraEnv }}{{ toYaml . | nindent 8 }}{{ end }}
-      {{- end }}
       ports:
         - {name: http, containerPort: 9433, protocol: TCP}
         {{- if $cluster }}
