@@ -19,6 +19,7 @@ import (
 	"github.com/varvedb/varve/admin/importer/thanos"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/disk"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -115,17 +116,28 @@ func (c *blockCache) open(ctx context.Context, b *sourceBlock) (o *openBlock, er
 			err = errors.Join(err, o.close())
 		}
 	}()
-	defer func() { // The index reader can panic on malformed input.
-		if p := recover(); p != nil {
-			err = series.Errorf(series.Corrupt, "open block: %v", p)
-		}
-	}()
+	return o, readBlocks(func() error { return c.load(ctx, b, o) })
+}
 
+// readBlocks calls read, which reads TSDB blocks, within disk.ReadMapped. A fault becomes a series.Corrupt error.
+func readBlocks(read func() error) (err error) {
+	fault := disk.ReadMapped(func() error {
+		err = read()
+		return nil
+	})
+	if fault != nil {
+		return series.Errorf(series.Corrupt, "read block: %w", fault)
+	}
+	return err
+}
+
+// load fills o, which the caller must close even after an error.
+func (c *blockCache) load(ctx context.Context, b *sourceBlock, o *openBlock) (err error) {
 	dir := filepath.Join(c.im.Source.LocalDir, b.ULID.String())
 	if c.im.Source.LocalDir == "" {
 		c.im.showProgress(fmt.Sprintf("downloading block %s (%s)", b.ULID, cliutil.Bytes(b.bytes)))
 		if o.dir, err = c.download(ctx, b); err != nil {
-			return o, err
+			return err
 		}
 		dir = o.dir
 	}
@@ -134,19 +146,19 @@ func (c *blockCache) open(ctx context.Context, b *sourceBlock) (o *openBlock, er
 		pool = thanos.Pool{Resolution: b.resolution()}
 	}
 	if o.block, err = tsdb.OpenBlock(nil, dir, pool, nil); err != nil {
-		return o, err
+		return err
 	}
 	c.im.showProgress(fmt.Sprintf("verifying block %s (%s)", b.ULID, cliutil.Bytes(b.bytes)))
 	if err = bucket.VerifyTSDBBlock(ctx, o.block); err != nil {
-		return o, err
+		return err
 	}
 	if b.resolution() > 0 { // Thanos never deletes from a downsampled block by tombstones.
-		return o, c.im.addView(ctx, b, o)
+		return c.im.addView(ctx, b, o)
 	}
 	if err = c.applyTombstones(ctx, o); err != nil || o.block == nil {
-		return o, err
+		return err
 	}
-	return o, c.im.addView(ctx, b, o)
+	return c.im.addView(ctx, b, o)
 }
 
 // addView sets o.view, which has the selected series of b with its external labels. Unless KeepOutOfRange is set, the

@@ -337,7 +337,10 @@ func (im *importer) importDay(ctx context.Context, cache *blockCache, d dayPlan)
 	if im.Server == nil {
 		inputs, err = im.openBlocks(ctx, cache, d)
 	} else {
-		inputs, err = im.pull(ctx, d.blocks[0], dir) // The day has only its serverBlock; see planPull.
+		err = disk.ReadMapped(func() (err error) { // The blocks are temporary, so a fault does not blame the source.
+			inputs, err = im.pull(ctx, d.blocks[0], dir) // The day has only its serverBlock; see planPull.
+			return err
+		})
 		for _, o := range inputs {
 			defer func() { err = errors.Join(err, o.close()) }()
 		}
@@ -350,7 +353,11 @@ func (im *importer) importDay(ctx context.Context, cache *blockCache, d dayPlan)
 	if d.downsampled {
 		convert = im.importDownsampled
 	}
-	result, err := convert(ctx, d, inputs, dir)
+	var result outcome
+	err = readBlocks(func() (err error) {
+		result, err = convert(ctx, d, inputs, dir)
+		return err
+	})
 	if err != nil {
 		return im.skipIfCorrupt(d, err)
 	}
