@@ -58,7 +58,8 @@ type tenantHead struct {
 func (t *tenantDB) openHead(expected head.Inventory) (_ *tenantHead, err error) {
 	h := &tenantHead{
 		tenantEnv: t.tenantEnv, name: t.name, dir: t.dir, log: t.log, epoch: rand.Uint64() | 1,
-		shipper: t.shipper, metadata: t.metadata, tooOld: &t.tooOld, release: t.release, requestEviction: t.requestEviction,
+		shipper: t.shipper, metadata: t.metadata.Load(), tooOld: &t.tooOld,
+		release: t.release, requestEviction: t.requestEviction,
 	}
 	h.limiter = &limiter{
 		tenant: t.name, cfg: t.cfg, slots: t.slots, memory: t.memory, now: t.now, priority: map[string]admit.Holding{},

@@ -287,11 +287,8 @@ func (i *Ingester) addTenantsOnDisk() ([]*tenantDB, error) {
 	i.tenantsFound.Store(int64(len(names)))
 	for _, name := range names {
 		i.mu.Lock()
-		_, err := i.addTenant(name)
+		i.tenants[name] = newTenant(i.ctx, i.tenantEnv, name)
 		i.mu.Unlock()
-		if err != nil {
-			return nil, err
-		}
 	}
 	return i.sortedTenants(), nil
 }
@@ -336,8 +333,9 @@ func (i *Ingester) openAll(found []*tenantDB) error {
 // openTenant opens the head of a tenant found on disk, if it has data or should have. A head that fails to open does
 // not affect other tenants: its reads and writes fail until maintenance reopens it.
 func (i *Ingester) openTenant(t *tenantDB) {
+	isLoaded := t.loadFiles() == nil // Otherwise, opening tries again and keeps the error.
 	_, listed := t.dir.Inventory()
-	if !listed && !t.dir.HasData() {
+	if isLoaded && !listed && !t.dir.HasData() {
 		return
 	}
 	t.hostCrashed = i.opts.HostCrashed

@@ -115,7 +115,11 @@ func (i *Ingester) Metadata(_ context.Context, tenant, family string) (map[strin
 	if t == nil || err != nil {
 		return nil, err
 	}
-	return t.metadata.get(family), nil
+	stored := t.metadata.Load()
+	if stored == nil {
+		return nil, series.Errorf(series.Unavailable, "tenant %s has failed to open", tenant)
+	}
+	return stored.get(family), nil
 }
 
 // checkReadable rejects reads until the tenants on disk are known, because missing samples would go unnoticed. During

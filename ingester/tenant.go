@@ -51,7 +51,7 @@ type tenantDB struct {
 	log  *slog.Logger
 
 	shipper      *shipper.Shipper
-	metadata     *metadataLog
+	metadata     atomic.Pointer[metadataLog] // Nil until loadFiles has succeeded.
 	tooOld       tooOldLog
 	seriesLoaded atomic.Pointer[atomic.Uint64] // Set while the head is being loaded.
 
@@ -98,27 +98,38 @@ const (
 	stateStopped                      // The ingester has shut down, or has dropped the tenant. This state is final.
 )
 
-// newTenant prepares a tenant's directory and returns the tenant in stateClosed. At startup, the directory may have
+// newTenant returns a tenant in stateClosed, whose files have not been loaded. At startup, its directory may have
 // samples despite that state. No read misses them, because the tenant is not served until it is open.
-func newTenant(ctx context.Context, env *tenantEnv, name string) (_ *tenantDB, err error) {
+func newTenant(ctx context.Context, env *tenantEnv, name string) *tenantDB {
 	dir := env.dataDir.Tenant(name)
 	t := &tenantDB{
-		tenantEnv: env, name: name, dir: dir, log: dir.Log,
+		tenantEnv: env, name: name, dir: dir, log: dir.Log, shipper: shipper.New(dir, env.shipping),
 		evictCh: make(chan struct{}, 1), deletionCh: make(chan struct{}, 1),
 	}
 	t.changed = sync.NewCond(&t.mu)
-	if err := dir.Prepare(metadataFile, datadir.UploadStateFile); err != nil {
-		return nil, err
-	}
-	if t.shipper, err = shipper.Open(dir, env.shipping); err != nil {
-		return nil, err
-	}
-	if t.metadata, err = openMetadata(dir.Path, env.cfg.maxMetadataFamilies, t.log); err != nil {
-		return nil, err
-	}
-	t.tooOld.load(dir)
 	t.ctx, t.cancel = context.WithCancel(ctx)
-	return t, nil
+	return t
+}
+
+// loadFiles prepares the tenant's directory and loads the parts that outlive the head, unless it has done so before.
+// Only the goroutine that adds or opens the tenant may call it.
+func (t *tenantDB) loadFiles() error {
+	if t.metadata.Load() != nil {
+		return nil
+	}
+	if err := t.dir.Prepare(metadataFile, datadir.UploadStateFile); err != nil {
+		return err
+	}
+	if err := t.shipper.Load(); err != nil {
+		return err
+	}
+	metadata, err := openMetadata(t.dir.Path, t.cfg.maxMetadataFamilies, t.log)
+	if err != nil {
+		return err
+	}
+	t.tooOld.load(t.dir)
+	t.metadata.Store(metadata)
+	return nil
 }
 
 // Values for the write argument of retain and Ingester.acquire.
@@ -223,6 +234,9 @@ func (t *tenantDB) open() (*tenantHead, error) {
 	if err := t.dataDir.FatalErr(); err != nil {
 		return nil, err
 	}
+	if err := t.loadFiles(); err != nil {
+		return nil, err
+	}
 	if err := t.dir.SyncName(); err != nil {
 		return nil, err
 	}
@@ -284,7 +298,10 @@ func (t *tenantDB) close() error {
 	}
 	err := t.closeLocked(stateStopped)
 	t.state = stateStopped
-	return errors.Join(err, t.metadata.close())
+	if metadata := t.metadata.Load(); metadata != nil {
+		err = errors.Join(err, metadata.close())
+	}
+	return err
 }
 
 // closeLocked closes the head. The caller must hold mu, which is released meanwhile, with the state set to interim. The

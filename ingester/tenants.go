@@ -50,21 +50,13 @@ func (i *Ingester) tenant(name string, create bool) (*tenantDB, error) {
 	if len(i.tenants) >= i.cfg.MaxTenants {
 		return nil, series.Errorf(series.Invalid, "create tenant %s: limit of %d tenants reached", name, len(i.tenants))
 	}
-	t, err := i.addTenant(name)
-	if err != nil {
-		return nil, err
-	}
-	i.serve(t)
-	return t, nil
-}
-
-// addTenant adds a closed tenant. The caller must hold mu.
-func (i *Ingester) addTenant(name string) (*tenantDB, error) {
-	t, err := newTenant(i.ctx, i.tenantEnv, name)
-	if err != nil {
+	t = newTenant(i.ctx, i.tenantEnv, name)
+	if err := t.loadFiles(); err != nil {
+		t.cancel()
 		return nil, series.Errorf(series.Unavailable, "open tenant %s: %w", name, err)
 	}
 	i.tenants[name] = t
+	i.serve(t)
 	return t, nil
 }
 

@@ -79,6 +79,8 @@ func (l *tooOldLog) load(dir *datadir.Tenant) {
 		dir.Log.Error("record of the samples that were rejected as too old is unreadable", "err", err)
 		return
 	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
 	l.current = l.saved
 }
 

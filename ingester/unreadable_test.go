@@ -16,6 +16,7 @@ import (
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/replicas"
 	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/ingester/datadir"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -137,6 +138,39 @@ func TestUnreadableGenerationIsNotAbsent(t *testing.T) {
 			deletion.Tombstones = []block.StoredTombstone{{ID: block.NewToken(base)}}
 			next := &catalog.Version{Operations: []catalog.Operation{deletion}}
 			require.ErrorContains(t, tenant.dir.CheckNotErased(next), path, "nothing may be uploaded to the next tenant")
+		})
+	}
+}
+
+func TestUnreadableFileFailsOnlyItsTenant(t *testing.T) {
+	t.Parallel()
+	for _, file := range []string{metadataFile, datadir.UploadStateFile} {
+		t.Run(file, func(t *testing.T) {
+			t.Parallel()
+			ti := newTestIngester(t, nil)
+			for _, tenant := range []string{"a", "b"} {
+				ti.append(tenant, new(batch).floats(metric("x"), sampleAt(0, 1)))
+			}
+			require.NoError(t, ti.Flush(t.Context()))
+			require.NoError(t, ti.Close())
+			path := filepath.Join(ti.cfg.Dir, "a", file)
+			require.NoError(t, os.Rename(path, path+".intact"))
+			require.NoError(t, os.Symlink(path, path)) // Permissions would not stop root.
+
+			ti.start()
+			require.Len(t, ti.read("b", byName("x")), 1)
+			_, err := ti.tryAppend("a", new(batch).floats(metric("x"), sampleAt(time.Minute, 1)))
+			require.Equal(t, series.Unavailable, series.KindOf(err))
+			_, err = ti.Metadata(t.Context(), "a", "")
+			require.Equal(t, series.Unavailable, series.KindOf(err))
+
+			require.NoError(t, os.Rename(path+".intact", path))
+			require.Eventually(t, func() bool {
+				_ = ti.tenants["a"].reopen() // Maintenance may be doing the same.
+				_, err := ti.tryAppend("a", new(batch).floats(metric("x"), sampleAt(time.Minute, 1)))
+				return err == nil
+			}, time.Minute, time.Millisecond)
+			require.Zero(t, ti.lossReports.Load())
 		})
 	}
 }

@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
 	"os"
 	"path/filepath"
 	"sync"
@@ -114,17 +115,29 @@ type blockState struct {
 	rescued    bool           // Its readable part has been copied to a new block.
 }
 
-// Open loads the upload state of a tenant's blocks.
-func Open(dir *datadir.Tenant, opts *Options) (*Shipper, error) {
-	s := &Shipper{opts: opts, dir: dir, log: dir.Log}
+// New returns the shipper of a tenant's blocks. Load must succeed before it is given any.
+func New(dir *datadir.Tenant, opts *Options) *Shipper {
+	return &Shipper{opts: opts, dir: dir, log: dir.Log, blocks: map[ulid.ULID]blockState{}}
+}
+
+// Load reads the upload state. A corrupt one cannot be recovered, so all local blocks are then uploaded again.
+func (s *Shipper) Load() error {
 	data, err := os.ReadFile(filepath.Join(s.dir.Path, datadir.UploadStateFile))
-	if err != nil && !errors.Is(err, os.ErrNotExist) {
-		return nil, fmt.Errorf("read list of uploaded blocks: %w", err)
+	if errors.Is(err, os.ErrNotExist) {
+		return nil
 	}
-	if json.Unmarshal(data, &s.blocks) != nil || s.blocks == nil {
-		s.blocks = map[ulid.ULID]blockState{}
+	if err != nil {
+		return fmt.Errorf("read list of uploaded blocks: %w", err)
 	}
-	return s, nil
+	var blocks map[ulid.ULID]blockState
+	if err := json.Unmarshal(data, &blocks); err != nil {
+		s.log.Warn("list of uploaded blocks is corrupt, uploading them again", "file", datadir.UploadStateFile, "err", err)
+		return nil
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	maps.Copy(s.blocks, blocks)
+	return nil
 }
 
 func (s *Shipper) state(id ulid.ULID) blockState {
