@@ -77,17 +77,24 @@ func (r *Runner) restore(ctx context.Context) {
 		r.host.Fail(ctx, "checkpoint", "failed to read rule group checkpoint", err, "group", r.id)
 		return
 	}
-	now := r.host.Now()
-	first := !p.restored
-	p.restored = true
 	if missing {
+		p.restored = true
 		return
 	}
 	var c Checkpoint
 	if err := json.Unmarshal(data, &c); err != nil {
-		r.host.Fail(ctx, "checkpoint", "ignoring corrupt rule group checkpoint", err, "group", r.id)
-		return
+		r.host.Fail(ctx, "checkpoint", "replacing corrupt rule group checkpoint", err, "group", r.id)
+		if p.restored {
+			return
+		}
+		if c, err = r.estimateCheckpoint(ctx); err != nil {
+			r.host.Fail(ctx, "checkpoint", "failed to read rule group checkpoint", err, "group", r.id)
+			return
+		}
 	}
+	now := r.host.Now()
+	first := !p.restored
+	p.restored = true
 	c.capTimes(now.UnixMilli())
 
 	if began := cmp.Or(c.First, c.Evaluated); began != 0 {
@@ -120,6 +127,20 @@ func (r *Runner) restore(ctx context.Context) {
 		p.saved = r.currentCheckpoint().hash()
 	}
 	r.outbox.Restore(r.evaluator.States)
+}
+
+// estimateCheckpoint stands in for a corrupt checkpoint. The time of its object tells how far the group had got, so
+// that the GPU model still computes the steps that it has missed since. An early estimate only repeats some steps.
+func (r *Runner) estimateCheckpoint(ctx context.Context) (Checkpoint, error) {
+	ctx, cancel := host.WithBucketTimeout(ctx)
+	defer cancel()
+	attributes, err := r.host.Bucket.Attributes(ctx, checkpointPrefix+r.id)
+	if err != nil {
+		return Checkpoint{}, err
+	}
+	g := r.evaluator.Group
+	evaluated := attributes.LastModified.Add(-g.Offset - 2*g.Interval).UnixMilli()
+	return Checkpoint{Evaluated: evaluated - evaluated%g.Interval.Milliseconds()}, nil
 }
 
 // EvaluatedRange returns the range from the first to the last step of a group, as of its checkpoint.
