@@ -48,20 +48,21 @@ func TestBacklogIsBilledAfterAKill(t *testing.T) {
 	s.requireValues("4", hours, from.Add(90*time.Minute))
 }
 
-func TestPrintedBackfillMendsARuleThatRanAhead(t *testing.T) {
-	t.Parallel()
-	const name = "-o'neil(lab)"
+// runAhead evaluates the rule c:rate while the sender of the counter c is silent, and then delivers the backlog. It
+// returns a step within the silence.
+func runAhead(t *testing.T, tenant, expr string) (s *simulation, silence time.Time) {
+	t.Helper()
 	dir := t.TempDir()
-	require.NoError(t, os.Mkdir(filepath.Join(dir, name), 0o777))
-	file := ruleFile("c:rate", "rate(c[2m]) or vector(0)")
-	require.NoError(t, os.WriteFile(filepath.Join(dir, name, "f.yml"), []byte(file), 0o666))
-	s := newSimulation(t, 0, "--rules.dir="+dir, "--rules.poll-interval=60ms", "--tenant.default="+name)
+	require.NoError(t, os.Mkdir(filepath.Join(dir, tenant), 0o777))
+	file := ruleFile("c:rate", expr)
+	require.NoError(t, os.WriteFile(filepath.Join(dir, tenant, "f.yml"), []byte(file), 0o666))
+	s = newSimulation(t, 0, "--rules.dir="+dir, "--rules.poll-interval=60ms", "--tenant.default="+tenant)
 	start := s.now
 	send := func(from, to time.Time) { s.mustSend(from, to, 120, "__name__", "c") } // It rises by 2 a second.
 	advanceTo := func(now time.Time) {
 		s.restartAt(now) // A running ruler would sleep until its next step.
 		step := now.Add(-time.Minute).Truncate(time.Minute).UnixMilli()
-		id := groups.ID(name, "f.yml", "c:rate")
+		id := groups.ID(tenant, "f.yml", "c:rate")
 		require.EventuallyWithT(t, func(c *assert.CollectT) {
 			evaluated, err := live.EvaluatedRange(t.Context(), s.server.bucket, id)
 			assert.NoError(c, err)
@@ -75,8 +76,12 @@ func TestPrintedBackfillMendsARuleThatRanAhead(t *testing.T) {
 	send(start, s.now)
 	s.settle()
 	s.restart()
+	return s, start.Add(2 * time.Minute)
+}
 
-	silence := start.Add(2 * time.Minute)
+func TestPrintedBackfillMendsARuleThatRanAhead(t *testing.T) {
+	t.Parallel()
+	s, silence := runAhead(t, "-o'neil(lab)", "rate(c[2m]) or vector(0)")
 	s.requireValues("0", "c:rate", silence)
 	out, err := s.client("rules")
 	require.NoError(t, err)
@@ -90,6 +95,36 @@ func TestPrintedBackfillMendsARuleThatRanAhead(t *testing.T) {
 
 	_, err = s.client("rules", "backfill", "--start=-1d", "--rule=typo")
 	require.ErrorContains(t, err, `records "typo"`)
+}
+
+func TestPrintedBackfillRemovesResultsThatShouldNotExist(t *testing.T) {
+	t.Parallel()
+	const isSilent = "count(c unless count_over_time(c[2m])) and minute() < 5" // The samples of c end at 22:04.
+	s, silence := runAhead(t, modelTenant, isSilent)
+	s.requireValues("1", "c:rate", silence)
+
+	// A file that has no results may have a typo, so it settles nothing.
+	_, err := s.replay("backfill", ruleFile("c:rate", "typo"), silence, s.now, "--replace")
+	require.NoError(t, err)
+	s.requireValues("1", "c:rate", silence)
+
+	out, err := s.client("rules")
+	require.NoError(t, err)
+	env := cli.Env{Ctx: t.Context(), Stdout: io.Discard, Stderr: io.Discard, Now: s.readClock}
+	require.NoError(t, run(env, pasted(t, out)))
+	out, err = s.client("rules")
+	require.NoError(t, err)
+	require.Contains(t, out, "No recording rule")
+
+	const metrics = `count(count_over_time(c[1d])) + (count(count_over_time(c:rate[1d])) or vector(0))`
+	midnight := silence.Truncate(24 * time.Hour).Add(24 * time.Hour)
+	s.requireValues("1", metrics, midnight)
+	s.mustBucket("verify")
+	s.serveFlags = append(s.serveFlags, "--rules.dir="+t.TempDir()) // The rule need not catch up with the clock.
+	s.restartAt(midnight)
+	s.flush()
+	s.compactFully()
+	s.requireValues("1", metrics, midnight)
 }
 
 func TestHintOfBillingCloseCanBePasted(t *testing.T) {

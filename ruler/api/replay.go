@@ -239,7 +239,7 @@ func (h *handler) serveBackfill(w http.ResponseWriter, req *http.Request, tenant
 	if p.model != nil {
 		past = h.Model.Past(tenant, p.model)
 	}
-	backfills, err := h.Recomputer.NewRequest(tenant, mode, past, p.groups)
+	backfills, err := h.Recomputer.NewRequest(tenant, mode, past, p.groups, params.Has("rule"))
 	if err != nil {
 		return err
 	}

@@ -52,6 +52,7 @@ type Backfill struct {
 
 	model    Subject        // Nil if the backfill computes a tenant's own rules; see computeRules.
 	groups   []*rules.Group // Without alerts.
+	isLoaded bool           // The groups are the ones that run, and not those of a request's file.
 	flows    []flow
 	partGate *fair.Gate // Limits the parts that all backfills of this kind compute at once.
 }
@@ -222,7 +223,8 @@ func (b *Backfill) try(ctx context.Context, p *Part) error {
 	if err != nil {
 		return err
 	}
-	if !p.Skipped.IsZero() || made.Samples == 0 {
+	hidesOldResults := b.model == nil && len(replaced) > 0
+	if !p.Skipped.IsZero() || made.Samples == 0 && !hidesOldResults {
 		return nil
 	}
 
@@ -264,10 +266,19 @@ func (b *Backfill) computeRules(ctx context.Context, p *Part, made *Results) (re
 		return nil, context.Cause(ctx)
 	}
 
+	notes, err := b.notes.Read(ctx, b.tenant)
+	if err != nil {
+		return nil, err
+	}
 	for _, f := range b.flows {
-		if hasResults[f.rule] {
+		// A typo in an expression must erase nothing. But if the rule that runs has been found to be outdated here, no
+		// result is the right result, as for "absent(x)" once x has arrived.
+		isDisproved := b.isLoaded && slices.ContainsFunc(notes, func(n Note) bool {
+			return n.Rule == f.rule.Name && block.Inclusive(n.MinTime, n.MaxTime).Overlaps(p.TimeRange)
+		})
+		if hasResults[f.rule] || isDisproved {
 			replaced = append(replaced, block.Selector(f.output))
-		} else { // A typo in its expression must erase nothing.
+		} else {
 			p.empty = append(p.empty, f.rule.Name)
 		}
 	}

@@ -15,8 +15,11 @@ import (
 )
 
 // NewRequest returns the backfills of a request: one for the model, unless that is nil, and then one for the recording
-// rules of the groups, which may read it. One undo covers them all.
-func (r *Recomputer) NewRequest(tenant string, mode Mode, m *Model, groups []*rules.Group) ([]*Backfill, error) {
+// rules of the groups, which may read it. One undo covers them all. isLoaded says that the groups come from
+// Rules.Recording.
+func (r *Recomputer) NewRequest(
+	tenant string, mode Mode, m *Model, groups []*rules.Group, isLoaded bool,
+) ([]*Backfill, error) {
 	if mode == Replacing && !r.cfg.EnableAdminAPI {
 		return nil, fmt.Errorf("%w: replacing deletes series, so it needs --web.enable-admin-api", host.ErrForbidden)
 	}
@@ -25,6 +28,7 @@ func (r *Recomputer) NewRequest(tenant string, mode Mode, m *Model, groups []*ru
 		list = append(list, r.ofModel(tenant, mode, m, []late.Gap{{Causes: []string{causeBackfill}}}))
 	}
 	if b := r.ofRules(tenant, mode, groups); len(b.groups) > 0 {
+		b.isLoaded = isLoaded
 		list = append(list, b)
 	}
 	if len(list) == 0 {
@@ -149,11 +153,12 @@ func (b *Backfill) clearNotes(ctx context.Context, p Part, reachesLive bool) err
 	case b.model != nil || p.Skipped.Kind == PendingDeletion:
 		return nil
 	}
-	// The backfill has told its user about any other reason to leave the part as it is, and no later one can do more.
+	// The backfill has told its user about any other reason to skip the part, and no later one can do more.
 	if reachesLive {
 		p.To = math.MaxInt64 // Later steps read the new results.
 	}
 	return b.notes.clear(ctx, b.tenant, p.TimeRange, func(n Note) bool {
-		return slices.ContainsFunc(b.flows, func(f flow) bool { return f.rule.Name == n.Rule })
+		isComputed := slices.ContainsFunc(b.flows, func(f flow) bool { return f.rule.Name == n.Rule })
+		return isComputed && !slices.Contains(p.empty, n.Rule)
 	})
 }

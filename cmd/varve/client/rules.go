@@ -125,7 +125,7 @@ func (c *replayFlags) replay(
 	start = time.UnixMilli(from).UTC()
 	end = time.UnixMilli(min(to, e.Now().UnixMilli())).UTC()
 	if c.File == "" && !c.GPU && !params.Has("rule") {
-		return start, end, errors.New("expected a rule file, --gpu, or both")
+		return start, end, errors.New("expected a rule file, --gpu, or both; a backfill also accepts --rule")
 	}
 	var content []byte
 	if c.File != "" {
