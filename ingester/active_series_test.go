@@ -166,7 +166,7 @@ func TestIdleSeriesEvictedUnderChurn(t *testing.T) {
 	b := new(batch).gpus("new", 0, limit, time.Duration(rounds-1)*interval)
 	require.Equal(t, limit, ti.appendLimited(b), "the limit still applies to active series")
 
-	// These series are evicted and the limit is reached, but rejectUnlessResent finds their samples in the blocks.
+	// These series are evicted and the limit is reached, but storeSample finds their samples in the blocks.
 	last := scrape(rounds - 2)
 	require.Zero(t, ti.appendLimited(last), "resend")
 	last.Samples[0].V++
@@ -292,4 +292,24 @@ func TestPrioritySeriesReturnsAtLimit(t *testing.T) {
 	require.Zero(t, ti.appendLimited(send(0, staleNaN).gpus("flood", 0, 10, 0)))
 	require.Equal(t, 1, ti.appendLimited(send(time.Second, 79)))
 	require.Len(t, ti.readSeries("a", "gpu_xid"), 2)
+}
+
+// The stale markers of a refused flood can outnumber the room in the head. Each retry must get further than the last,
+// or the sender would be stuck for good.
+func TestRetriesOfStaleMarkersMakeProgress(t *testing.T) {
+	t.Parallel()
+	ti := newTestIngester(t, func(c *Config) { c.Limits = maxSeries(110) })
+	require.Zero(t, ti.appendLimited(new(batch).gpus("fleet", 0, 100, 0)))
+	require.Equal(t, 390, ti.appendLimited(new(batch).gpus("flood", 0, 400, 0)))
+	for attempt := 0; ; attempt++ {
+		require.Less(t, attempt, 10)
+		var res series.AppendResult
+		require.NoError(t, ti.Append(t.Context(), "a", &new(batch).staleGPUs("flood", 0, 400, time.Second).Batch, &res))
+		if res.Shed == 0 {
+			require.Equal(t, 400, res.Samples)
+			return
+		}
+		ti.waitForWork("a")
+		ti.runEviction(t.Context())
+	}
 }

@@ -322,6 +322,15 @@ func (a *batchAppender) storeSample(s *head.Sample) (stored bool, _ error) {
 			a.reject(series.ReasonMissingName, func() string { return "missing metric name" })
 			return false, nil
 		}
+		// The series may have been evicted since an earlier attempt stored the sample. Creating it again would take the
+		// room that the eviction has made for the rest of the request, so no retry would get any further.
+		isResent, err := a.app.InBlocks(ls, s)
+		if err != nil {
+			return false, a.rejectOrFail(s, err)
+		}
+		if isResent {
+			return true, nil
+		}
 		var refused *refusal
 		a.series, refused = a.head.limiter.create(&a.app, ls, s)
 		if refused != nil {
