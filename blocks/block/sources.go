@@ -1,6 +1,7 @@
 package block
 
 import (
+	"bytes"
 	"crypto/sha256"
 	"slices"
 	"time"
@@ -21,8 +22,11 @@ import (
 //   - A token (NewToken, RepeatableToken). The block has samples that no other ID stands for. Without a token, a block
 //     that lacks those samples but lists the same tombstones would supersede it.
 //
-// Every ID has two side effects. The oldest timestamp among them decides between conflicting values (OldestTime). The
-// newest among them counts as the arrival of data (NewestTime), after which the compactor waits for more.
+// The IDs have two side effects. The oldest timestamp, apart from those of tombstones, decides between conflicting
+// values (OldestTime). The newest counts as the arrival of data (NewestTime), after which the compactor waits for more.
+
+// timestampBytes is the length of the first part of a ULID.
+const timestampBytes = 6
 
 // SortSources sorts ids in place, and returns them without duplicates.
 func SortSources(ids []ulid.ULID) []ulid.ULID {
@@ -80,9 +84,22 @@ func NewToken(now time.Time) ulid.ULID {
 	return ulid.MustNew(ulid.Timestamp(now), ulid.DefaultEntropy())
 }
 
+// tombstoneMark starts the random part of a tombstone's ID. Those of earlier releases lack it.
+const tombstoneMark = "tomb"
+
+// NewTombstoneID returns an ID for a Tombstone or a Replacement, which OldestTime can tell from those of samples.
+func NewTombstoneID(now time.Time) ulid.ULID {
+	id := NewToken(now)
+	copy(id[timestampBytes:], tombstoneMark)
+	return id
+}
+
+func isTombstoneID(id ulid.ULID) bool {
+	return bytes.HasPrefix(id[timestampBytes:], []byte(tombstoneMark))
+}
+
 // RepeatableToken returns a source that only the same work yields again. It has no timestamp, so it delays no merge.
 func RepeatableToken(work []byte) (id ulid.ULID) {
-	const timestampBytes = 6
 	hash := sha256.Sum256(work)
 	copy(id[timestampBytes:], hash[:])
 	return id
@@ -116,7 +133,7 @@ func (m *Manifest) Supersedes(o *Manifest) bool {
 // conflicting values, package replicas keeps the one that was stored first.
 func (m *Manifest) OldestTime() int64 {
 	for _, id := range m.Sources { // They are sorted by time.
-		if id.Time() > 0 { // A RepeatableToken has none.
+		if id.Time() > 0 && !isTombstoneID(id) { // A RepeatableToken has no time.
 			return int64(id.Time())
 		}
 	}

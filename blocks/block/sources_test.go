@@ -58,3 +58,16 @@ func TestMeaningsOfSources(t *testing.T) {
 		require.Equal(t, "5db23dbcc418400b672f", hex.EncodeToString(first[0].Entropy()))
 	})
 }
+
+func TestDeletionDoesNotMakeABlockOlder(t *testing.T) {
+	deleted := time.UnixMilli(1e12)
+	tomb, err := block.NewTombstone(0, 1, deleted, block.MetricSelector("x"))
+	require.NoError(t, err)
+	upload := &block.Manifest{Sources: []ulid.ULID{block.NewToken(deleted.Add(time.Hour))}}
+	sources := block.ImportSources(upload.Sources, "", deleted.Add(2*time.Hour))
+	imported := &block.Manifest{Sources: block.WithExemptions(sources, tomb.ID)}
+	require.Less(t, upload.OldestTime(), imported.OldestTime())
+
+	upload.RecordApplied([]*block.Tombstone{tomb})
+	require.Equal(t, deleted.Add(time.Hour).UnixMilli(), upload.OldestTime())
+}

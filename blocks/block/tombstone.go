@@ -110,9 +110,8 @@ func NewTombstone(mint, maxt int64, now time.Time, selectors ...Selector) (*Tomb
 			time.UnixMilli(mint).UTC().Format(time.RFC3339), time.UnixMilli(maxt).UTC().Format(time.RFC3339))
 	}
 
-	var err error
-	t.ID, err = ulid.New(uint64(now.UnixMilli()), ulid.DefaultEntropy())
-	return t, err
+	t.ID = NewTombstoneID(now)
+	return t, nil
 }
 
 // TimeRange returns the deleted time range.

@@ -28,9 +28,11 @@ const allSeries = `{__name__=~".+"}`
 // DeleteTenant begins the deletion of a tenant, unless one is active, and describes it.
 func (c *Catalog) DeleteTenant(ctx context.Context, tenant string) (Entry, error) {
 	op := Operation{
-		Kind:       KindTenantDeletion,
-		Reason:     "all series and rules",
-		Tombstones: []block.StoredTombstone{{ID: c.newID(), From: -EndOfTime, To: EndOfTime, Series: []string{allSeries}}},
+		Kind:   KindTenantDeletion,
+		Reason: "all series and rules",
+		Tombstones: []block.StoredTombstone{
+			{ID: block.NewTombstoneID(c.Now()), From: -EndOfTime, To: EndOfTime, Series: []string{allSeries}},
+		},
 	}
 	v, err := c.Update(ctx, tenant, func(v *Version) (*Commit, error) {
 		if v.Deleted() {

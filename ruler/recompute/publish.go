@@ -148,9 +148,7 @@ func (b *Backfill) reload(ctx context.Context) error {
 	return b.opts.Reload(ctx, b.tenant)
 }
 
-func (b *Backfill) newID() ulid.ULID {
-	return ulid.MustNew(ulid.Timestamp(b.host.Now()), ulid.DefaultEntropy())
-}
+func (b *Backfill) newID() ulid.ULID { return block.NewTombstoneID(b.host.Now()) }
 
 // publish writes and uploads the block of the results, which the given masks spare.
 func (b *Backfill) publish(ctx context.Context, made *Results, r *block.Replacement, masks []ulid.ULID) error {
