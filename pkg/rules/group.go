@@ -396,6 +396,21 @@ func (g *Group) Fingerprint() string {
 	return fmt.Sprintf("%x", h.Sum(nil))
 }
 
+// MetricVersions returns, for each metric that g records, the fingerprint of g with only the rules that record it.
+func (g *Group) MetricVersions() map[string]string {
+	byMetric := map[string][]*Rule{}
+	for _, r := range g.Recording().Rules {
+		byMetric[r.Name] = append(byMetric[r.Name], r)
+	}
+	versions := map[string]string{}
+	part := *g
+	for metric, list := range byMetric {
+		part.Rules = list
+		versions[metric] = part.Fingerprint()
+	}
+	return versions
+}
+
 // Recording returns a copy of g without its alerting rules.
 func (g *Group) Recording() *Group {
 	clone := *g

@@ -150,8 +150,8 @@ func (m *Model) Rules(ctx context.Context, tenant string) (recompute.Rules, erro
 	}
 	files := m.Files(tenant)
 	current := recompute.Rules{Groups: map[string]*rules.Group{}, LoadErr: errors.Join(files.Errs...)}
-	current.Evaluated = func(ctx context.Context, id string) (block.TimeRange, error) {
-		return live.EvaluatedRange(ctx, m.host.Bucket, id)
+	current.Evaluated = func(ctx context.Context, id string) (map[string]block.TimeRange, error) {
+		return live.EvaluatedRanges(ctx, m.host.Bucket, id)
 	}
 	for _, g := range files.Own {
 		current.Groups[groups.ID(tenant, g.File, g.Name)] = g

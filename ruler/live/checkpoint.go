@@ -1,7 +1,6 @@
 package live
 
 import (
-	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -23,8 +22,9 @@ import (
 type Checkpoint struct {
 	// Evaluated is the last complete step, in Unix milliseconds.
 	Evaluated int64 `json:"evaluated"`
-	// First is the first complete step, of any version of the group. Earlier releases have not stored it.
-	First int64 `json:"first,omitempty"`
+	// Since holds the first step of the current rules for each recorded metric, by rules.Group.MetricVersions. Earlier
+	// releases have not stored it.
+	Since map[string]int64 `json:"since,omitempty"`
 	// Recorded holds the last step that each rule has recorded while the group has had the fingerprint Version. The GPU
 	// model has neither.
 	Version  string  `json:"version,omitempty"`
@@ -51,10 +51,10 @@ type Progress struct {
 	Failing   bool  // The last step was not complete.
 	Advanced  bool  // A step has been recorded since the last checkpoint, which makes the next one due.
 
-	began    int64   // See Checkpoint.First.
-	version  string  // See Checkpoint.
-	recorded []int64 // See Checkpoint.
-	first    int64   // The first step of that version on this runner.
+	since    map[string]int64 // See Checkpoint.
+	version  string           // See Checkpoint.
+	recorded []int64          // See Checkpoint.
+	first    int64            // The first step of that version on this runner.
 
 	restored bool   // The checkpoint has been read, so it may be overwritten.
 	saved    uint64 // The Checkpoint.hash of what was last read or written.
@@ -96,10 +96,6 @@ func (r *Runner) restore(ctx context.Context) {
 	first := !p.restored
 	p.restored = true
 	c.capTimes(now.UnixMilli())
-
-	if began := cmp.Or(c.First, c.Evaluated); began != 0 {
-		p.began = min(began, cmp.Or(p.began, began))
-	}
 
 	// Even a checkpoint that is behind matters: if this runner had to start without it, the steps in between are a gap.
 	r.gaps = append(r.gaps, r.driver.Resume(c, first, r.evaluator.Group, p)...)
@@ -143,18 +139,22 @@ func (r *Runner) estimateCheckpoint(ctx context.Context) (Checkpoint, error) {
 	return Checkpoint{Evaluated: evaluated - evaluated%g.Interval.Milliseconds()}, nil
 }
 
-// EvaluatedRange returns the range from the first to the last step of a group, as of its checkpoint.
-// It is empty if there is none.
-func EvaluatedRange(ctx context.Context, bkt objstore.Bucket, id string) (block.TimeRange, error) {
+// EvaluatedRanges returns the range from the first to the last step for each of a group's rules.Group.MetricVersions,
+// as of its checkpoint.
+func EvaluatedRanges(ctx context.Context, bkt objstore.Bucket, id string) (map[string]block.TimeRange, error) {
 	data, err := host.ReadObject(ctx, bkt, checkpointPrefix+id, maxCheckpointBytes)
 	if err != nil && bkt.IsObjNotFoundErr(err) {
-		return block.TimeRange{}, nil
+		return nil, nil
 	}
 	var c Checkpoint
 	if err == nil {
 		err = format.Unmarshal(data, &c)
 	}
-	return block.Inclusive(cmp.Or(c.First, c.Evaluated), c.Evaluated), err
+	ranges := map[string]block.TimeRange{}
+	for version, since := range c.Since {
+		ranges[version] = block.Inclusive(since, c.Evaluated)
+	}
+	return ranges, err
 }
 
 // capTimes moves the times after now (Unix ms) to it, because the writer's clock may have been wrong.
@@ -180,7 +180,7 @@ func HandOver(ctx context.Context, bkt objstore.Bucket, id string, e *rules.Eval
 
 func (r *Runner) currentCheckpoint() Checkpoint {
 	c := newCheckpoint(r.evaluator, r.progress.Evaluated, r.host.Now())
-	c.First = r.progress.began
+	c.Since = r.progress.since
 	c.Version = r.progress.version
 	c.Recorded = r.progress.recorded
 	return c

@@ -1,6 +1,7 @@
 package live
 
 import (
+	"cmp"
 	"context"
 	"log/slog"
 	"net/url"
@@ -98,6 +99,9 @@ func (r ruleDriver) Advance(step Step, p *Progress) (gaps []late.Gap) {
 	if p.version != step.Definition.Fingerprint || len(p.recorded) != len(states) {
 		gaps = r.beginVersion(step, p)
 	}
+	if p.since == nil { // The checkpoint is from an earlier release.
+		p.dateMetrics(step)
+	}
 	for i, s := range states {
 		if s.Rule.Alerting || s.Err != nil {
 			continue
@@ -132,9 +136,19 @@ func (r ruleDriver) beginVersion(step Step, p *Progress) (gaps []late.Gap) {
 	p.Advanced = hadVersion || records(step.Evaluator.Group)
 	p.version = step.Definition.Fingerprint
 	p.first = step.Start
+	p.dateMetrics(step)
 	p.TakenOver = false
 	p.recorded = slices.Repeat([]int64{previous}, len(step.Evaluator.States))
 	return gaps
+}
+
+// dateMetrics notes the step as the first one for the metrics whose rules are new or have changed.
+func (p *Progress) dateMetrics(step Step) {
+	since := map[string]int64{}
+	for _, version := range step.Evaluator.Group.MetricVersions() {
+		since[version] = cmp.Or(p.since[version], step.Start)
+	}
+	p.since = since
 }
 
 // addGap notes that rule i has recorded the first and the last of the steps, but none between them. The gap includes
@@ -159,9 +173,13 @@ func (r ruleDriver) Resume(c Checkpoint, first bool, g *rules.Group, p *Progress
 	if p.version == "" {
 		p.version = c.Version
 		p.recorded = c.Recorded
+		p.since = c.Since
 	}
 	if p.version != c.Version || len(c.Recorded) != len(list) || len(p.recorded) != len(list) {
 		return nil
+	}
+	for version, since := range p.since {
+		p.since[version] = min(since, cmp.Or(c.Since[version], since))
 	}
 	for i, step := range c.Recorded {
 		// p.first is 0 until this runner begins a version, so an ordinary takeover adds no gap here. Advance adds it.

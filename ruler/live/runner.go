@@ -1,7 +1,6 @@
 package live
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"log/slog"
@@ -352,7 +351,6 @@ func (r *Runner) advance(step Step) {
 	if !p.Failing {
 		p.TakenOver = false
 		p.Evaluated = max(p.Evaluated, step.Start)
-		p.began = cmp.Or(p.began, step.Start)
 	}
 }
 
@@ -377,7 +375,8 @@ func (r *Runner) delete(ctx context.Context, last int64) {
 	r.outbox.Clear() // Repeating the resolutions would end the alerts of a group that takes this one's place.
 	r.crashes.Report(nil)
 	r.crashes.Clear(ctx)
-	if err := host.DeleteObjects(ctx, r.host.Bucket, checkpointPrefix+r.id, quarantine.FillObject(r.id)); err != nil {
+	objects := append(quarantine.ReplayObjects(r.id), checkpointPrefix+r.id)
+	if err := host.DeleteObjects(ctx, r.host.Bucket, objects...); err != nil {
 		r.log.Warn("failed to delete rule group checkpoint", "err", err)
 	}
 	r.done.Store(true) // The group may be created again.

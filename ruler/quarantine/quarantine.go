@@ -39,8 +39,6 @@ func (r crashRecord) appliesTo(version string) bool {
 const (
 	quarantinePrefix = "__varve__/quarantine/"
 	maxRecordBytes   = 4 << 10
-	// fillSuffix gives the fills of a group a crashRecord of their own. Live evaluation would withdraw a shared one.
-	fillSuffix = ".fill"
 	// crashLabel is the goroutine label that holds a group's ID and version.
 	crashLabel = "rule_group"
 
@@ -75,13 +73,27 @@ func NewGuard(h *host.Host) *Guard {
 	return &Guard{host: h, trials: semaphore.NewWeighted(1), quarantined: quarantined}
 }
 
-// FillObject returns the name of the record of a group's fills, which must be deleted with the group.
-func FillObject(id string) string { return quarantinePrefix + id + fillSuffix }
+// Replay is a kind of evaluation of past steps, and the suffix of its crashRecord. Each has its own, because one that
+// survives would withdraw a shared record, and one that crashes would stop the others.
+type Replay string
 
-// RunFill calls fill, unless the fills of this version of a group are quarantined, in which case it returns why. A
-// fill can wait, so unlike Case.Run, it fails if the bucket does, and a panic is only an error.
-func (g *Guard) RunFill(ctx context.Context, id, version string, fill func(context.Context) error) (string, error) {
-	id += fillSuffix
+// The kinds of Replay.
+const (
+	Fill  Replay = ".fill"
+	Check Replay = ".check"
+)
+
+// ReplayObjects returns the names of the records of a group's replays, which must be deleted with the group.
+func ReplayObjects(id string) []string {
+	return []string{quarantinePrefix + id + string(Fill), quarantinePrefix + id + string(Check)}
+}
+
+// RunReplay calls replay, unless that kind is quarantined for this version of a group, in which case it returns why. A
+// replay can wait, so unlike Case.Run, it fails if the bucket does, and a panic is only an error.
+func (g *Guard) RunReplay(
+	ctx context.Context, kind Replay, id, version string, replay func(context.Context) error,
+) (string, error) {
+	id += string(kind)
 	record, err := g.readRecord(ctx, id)
 	if err != nil {
 		return "", err
@@ -90,9 +102,9 @@ func (g *Guard) RunFill(ctx context.Context, id, version string, fill func(conte
 	if suspect && record.Reason != "" {
 		return record.Reason, nil
 	}
-	hasRecord, err := g.watch(ctx, id, Work{Version: version}, suspect, fill)
+	hasRecord, err := g.watch(ctx, id, Work{Version: version}, suspect, replay)
 	if hasRecord {
-		// The process has survived, so the record is withdrawn even if the fill has failed.
+		// The process has survived, so the record is withdrawn even if the replay has failed.
 		err = cmp.Or(err, g.writeRecord(context.WithoutCancel(ctx), id, crashRecord{}))
 	}
 	return "", err

@@ -6,12 +6,14 @@ import (
 	"fmt"
 	"hash/maphash"
 	"math"
+	"slices"
 
 	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/promql"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/ruler/quarantine"
 )
 
 // check evaluates a tenant's own rule again at the first steps of the job's gap, and leaves a note if it has recorded
@@ -19,7 +21,7 @@ import (
 // can tell whether they have mattered: they may have other labels than the rule reads, or come from a second replica.
 func (w *worker) check(ctx context.Context, j *job) error {
 	g := j.gaps[0]
-	evaluated, err := j.rules.Evaluated(ctx, g.Group)
+	evaluated, err := j.rules.evaluatedAsNow(ctx, g.Check)
 	if err != nil {
 		return err
 	}
@@ -37,22 +39,79 @@ func (w *worker) check(ctx context.Context, j *job) error {
 	defer release()
 	ctx, cancel := context.WithTimeout(ctx, fillTimeout)
 	defer cancel()
-	_, err = w.guard.RunFill(ctx, g.Group, j.version, func(ctx context.Context) error {
+	// After a deletion, the stored results may be the better ones, and a backfill would erase them.
+	flows := w.ofRules(w.tenant, Replacing, j.rules.Recording(g.Check)).flows
+	damages, err := w.damages(ctx, w.tenant, flows, func(t int64) int64 { return reach(j.group.Rules, t) }, "", tr)
+	if err != nil {
+		return err
+	}
+	for _, d := range damages {
+		if d.From <= tr.From && tr.From < d.To {
+			j.next = min(d.To, j.To)
+			return nil
+		}
+		if tr.From < d.From {
+			tr.To = min(tr.To, d.From)
+		}
+	}
+
+	quarantined, err := w.guard.RunReplay(ctx, quarantine.Check, g.Group, j.version, func(ctx context.Context) error {
 		for _, r := range j.group.Rules {
 			differing, err := w.compare(ctx, j, r, tr)
 			if err != nil {
 				return err
 			}
-			if differing.From < differing.To {
-				j.notes = append(j.notes, j.rules.outdatedFrom(r, differing)...)
+			if err := j.noteOutdated(ctx, r, differing); err != nil {
+				return err
 			}
 		}
 		return nil
 	})
+	if quarantined != "" {
+		w.host.Logger.Warn("cannot check results, so they count as outdated",
+			"tenant", w.tenant, "rule", g.Check, "reason", quarantined)
+		for _, r := range j.group.Rules {
+			err = cmp.Or(err, j.noteOutdated(ctx, r, tr))
+		}
+	}
 	if err == nil {
 		j.next = tr.To
 	}
 	return err
+}
+
+// evaluatedAsNow returns the range in which a metric has been recorded live by exactly the rules that record it now.
+func (rs Rules) evaluatedAsNow(ctx context.Context, metric string) (tr block.TimeRange, _ error) {
+	for id, g := range rs.own() {
+		if !slices.ContainsFunc(g.Rules, func(r *rules.Rule) bool { return !r.Alerting && r.Name == metric }) {
+			continue
+		}
+		ranges, err := rs.Evaluated(ctx, id)
+		own, found := ranges[g.MetricVersions()[metric]]
+		if err != nil || !found {
+			return block.TimeRange{}, err
+		}
+		tr = block.TimeRange{From: max(tr.From, own.From), To: max(tr.To, own.To)}
+	}
+	return tr, nil
+}
+
+// noteOutdated names r in tr, and the rules that build on it, each from the time that it has existed as it is now.
+func (j *job) noteOutdated(ctx context.Context, r *rules.Rule, tr block.TimeRange) error {
+	if tr.From >= tr.To {
+		return nil
+	}
+	for _, n := range j.rules.outdatedFrom(r, tr) {
+		evaluated, err := j.rules.evaluatedAsNow(ctx, n.Rule)
+		if err != nil {
+			return err
+		}
+		n.MinTime = max(n.MinTime, evaluated.From)
+		if evaluated.From < evaluated.To && n.MinTime <= n.MaxTime {
+			j.notes = append(j.notes, n)
+		}
+	}
+	return nil
 }
 
 // compare returns the range from the first to the last step in tr at which r gives other results than are stored.

@@ -84,14 +84,20 @@ func (d Damage) Reason(kind ReasonKind) Reason {
 // Damages returns the deletions so far that affect the model in tr. One in another cluster counts too, because it would
 // change the fleet's totals.
 func (r *Recomputer) Damages(ctx context.Context, tenant string, m *Model, tr block.TimeRange) ([]Damage, error) {
+	return r.damages(ctx, tenant, r.ofModel(tenant, Correcting, m, nil).flows, m.Reach, m.Marker, tr)
+}
+
+// damages returns the deletions so far that affect some flows in tr. For reach and marker, see Model.
+func (r *Recomputer) damages(
+	ctx context.Context, tenant string, flows []flow, reach func(t int64) int64, marker string, tr block.TimeRange,
+) ([]Damage, error) {
 	v, err := r.host.Catalog.Read(ctx, tenant)
 	if err != nil {
 		return nil, err
 	}
 	var found []Damage
-	flows := r.ofModel(tenant, Correcting, m, nil).flows
-	completionMarker := labels.FromStrings(model.MetricNameLabel, m.Marker)
-	inputs := block.TimeRange{From: tr.From - m.Reach(tr.From), To: tr.To}
+	completionMarker := labels.FromStrings(model.MetricNameLabel, marker)
+	inputs := block.TimeRange{From: tr.From - reach(tr.From), To: tr.To}
 	for _, op := range v.Deletions() {
 		if op.State == block.TombstoneCanceled || !op.Overlaps(inputs) {
 			continue
@@ -104,7 +110,7 @@ func (r *Recomputer) Damages(ctx context.Context, tenant string, m *Model, tr bl
 		if !slices.ContainsFunc(flows, func(f flow) bool { return f.isChangedBy(t) }) {
 			continue
 		}
-		d := Damage{TimeRange: block.TimeRange{From: t.From, To: t.To + m.Reach(tr.To)}, op: op}
+		d := Damage{TimeRange: block.TimeRange{From: t.From, To: t.To + reach(tr.To)}, op: op}
 		if t.Matches(completionMarker.Get) {
 			d.Erased = t.TimeRange()
 		}

@@ -8,6 +8,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/ruler/quarantine"
 )
 
 const (
@@ -36,7 +37,7 @@ func (w *worker) fill(ctx context.Context, j *job) error {
 	defer release()
 
 	// Like live evaluation, a fill can crash the process.
-	quarantined, err := w.guard.RunFill(ctx, g.Group, g.Version, func(ctx context.Context) error {
+	quarantined, err := w.guard.RunReplay(ctx, quarantine.Fill, g.Group, g.Version, func(ctx context.Context) error {
 		return w.replayGap(ctx, j)
 	})
 	if quarantined != "" {

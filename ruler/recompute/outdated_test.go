@@ -1,14 +1,23 @@
 package recompute_test
 
 import (
+	"context"
 	"fmt"
 	"net/http"
+	"regexp"
 	"strings"
+	"sync/atomic"
 	"testing"
+	"time"
 
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql"
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/late"
+	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/ruler"
 	"github.com/varvedb/varve/ruler/internal/rulertest"
 )
@@ -128,5 +137,97 @@ func TestReaderOfTheModelIsNamedAfterACorrection(t *testing.T) {
 		w.Send(`DCGM_FI_DEV_GPU_TEMP{UUID="b", Hostname="b", gpu="0"}`, 10, 60, rulertest.Constant(50))
 		w.Until(40.5)
 		require.Regexp(t, `^\[n\] 11-\d+$`, outdated(m))
+	})
+}
+
+func TestOnlyStepsOfTheCurrentRulesAreNamed(t *testing.T) {
+	for _, c := range []struct {
+		name, want string
+		edited     []string
+	}{
+		{"edited", "", []string{`{record: r, expr: '2 * rate(c{job="a"}[3m])'}`}},
+		{"added rule", "[r] 11-1", []string{rateRule, `{record: n, expr: "c offset 1m"}`}},
+		{"added reader", "[r] 11-1", []string{rateRule, `{record: n, expr: "r"}`}},
+	} {
+		rulertest.SimulateCase(t, c.name, func(t *testing.T, w *rulertest.World) {
+			w.SetRules(rateRule)
+			w.Send(`c{job="a"}`, -5, 9, counter)
+			m := w.Run("r1")
+			w.Until(14.5)
+			w.Write("a", punctual(w, 14, 60))
+			w.Until(20.5)
+			w.SetRules(c.edited...)
+			w.Until(25.5)
+			w.Send(`c{job="a"}`, 10, 13, counter)
+			w.Until(35.5)
+			w.RequireEmptyQueue()
+			require.Regexp(t, "^"+regexp.QuoteMeta(c.want)+`\d?$`, outdated(m))
+		})
+	}
+}
+
+// punctual returns samples of the counter that are not reported as late.
+func punctual(w *rulertest.World, first, last int) promql.Matrix {
+	s := promql.Series{Metric: labels.FromStrings("__name__", "c", "job", "a")}
+	for n := first; n <= last; n++ {
+		s.Floats = append(s.Floats, promql.FPoint{T: w.Minute(float64(n)).UnixMilli(), F: counter(n)})
+	}
+	return promql.Matrix{s}
+}
+
+func TestStepsWithDeletedInputsAreNotNamed(t *testing.T) {
+	for metric, want := range map[string]string{"c": "", "other": "[r] 11-13"} {
+		rulertest.SimulateCase(t, metric, func(t *testing.T, w *rulertest.World) {
+			w.SetRules(rateRule)
+			w.Send(`c{job="a"}`, -5, 9, counter)
+			m := w.Run("r1")
+			w.Until(14.5)
+			tomb, err := block.NewTombstone(0, w.Minute(9).UnixMilli(), time.Now(), block.MetricSelector(metric))
+			require.NoError(t, err)
+			c := catalog.New(w.Bucket)
+			require.NoError(t, c.Create(t.Context(), "a"))
+			_, err = c.Update(t.Context(), "a", catalog.Delete(tomb))
+			require.NoError(t, err)
+			w.Send(`c{job="a"}`, 10, 60, counter)
+			w.Until(25.5)
+			w.RequireEmptyQueue()
+			require.Equal(t, want, outdated(m))
+		})
+	}
+}
+
+func TestCheckThatRunsOutOfMemoryLeavesANoteAndSparesFills(t *testing.T) {
+	rulertest.Simulate(t, func(t *testing.T, w *rulertest.World) {
+		var used, crashes atomic.Int64
+		w.Also(func(_ *ruler.Config, o *ruler.Options) {
+			o.Memory = func() (int64, int64) { return used.Load(), 100 }
+			o.Query = func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
+				if q.Steps.Len() > 1 && q.Steps.Start <= w.Minute(5).UnixMilli() && crashes.Add(1) <= 2 {
+					used.Store(100)
+					<-ctx.Done()
+				}
+				return w.Query(ctx, q)
+			}
+		})
+		w.SetRules(rateRule)
+		w.Write("a", punctual(w, -5, 60))
+		m := w.Run("r1")
+		w.Until(14.5)
+		w.Send(`c{job="b"}`, 3, 4, counter)
+		for minute := 15.5; crashes.Load() < 2; minute++ {
+			require.Less(t, minute, 30.0)
+			if w.Until(minute); used.Load() > 0 {
+				m.Kill()
+				used.Store(0)
+				m = w.Run("r1")
+			}
+		}
+		w.Until(35.5)
+		require.Regexp(t, `^\[r\] 3-`, outdated(m))
+		m.Kill()
+		w.Until(45.5)
+		w.Run("r1")
+		w.Until(55.5)
+		require.Equal(t, "-2-54:2", w.Points("r"))
 	})
 }

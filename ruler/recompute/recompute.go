@@ -58,8 +58,8 @@ type Rules struct {
 	Groups  map[string]*rules.Group // By ID, with that of Model.
 	Model   *Model                  // Nil if it is disabled.
 	LoadErr error                   // Why some groups may be missing.
-	// Evaluated returns the range in which a group has been evaluated live.
-	Evaluated func(_ context.Context, id string) (block.TimeRange, error)
+	// Evaluated returns the ranges in which a group has been evaluated live, by rules.Group.MetricVersions.
+	Evaluated func(_ context.Context, id string) (map[string]block.TimeRange, error)
 }
 
 // Model describes a tenant's GPU model: a recorder that carries state from step to step, and a group that reads it.
