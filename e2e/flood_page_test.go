@@ -7,6 +7,7 @@ import (
 	"iter"
 	"maps"
 	"net/http"
+	"net/url"
 	"slices"
 	"strings"
 	"sync"
@@ -29,6 +30,7 @@ type labelFlood struct {
 	padding int    // Further bytes in each value.
 	first   int    // The number of the first value.
 	isPair  bool
+	evicted bool // A first flood lies in a local block.
 	flags   []string
 }
 
@@ -39,46 +41,58 @@ var floodGPUMetrics = []string{
 	"DCGM_FI_DEV_XID_ERRORS",
 }
 
-// A store with 512 MiB and default flags gets a flood, until its limits refuse it. Then the GPU 9 falls off the bus,
+// A store with 512 MiB and default flags gets a flood that the model cannot read whole. Then the GPU 9 falls off the bus,
 // which dcgm-exporter reports in a new series.
 func TestXIDPagesDuringFlood(t *testing.T) {
 	skipIfShort(t)
 	t.Parallel()
 	utilization := floodGPUMetrics[:1]
+	const beyondMemory = 700_000 // Series of one metric.
 	limited := []string{"--limits.max-global-series-per-tenant=50000"}
 	for name, f := range map[string]labelFlood{
-		"one GPU":                   {metrics: utilization, series: 100_000, gpus: 1},
-		"all GPUs":                  {metrics: utilization, series: 100_000, gpus: floodFleet},
-		"all GPUs of a large fleet": {metrics: utilization, series: 100_000, gpus: 128},
+		"one GPU":                   {metrics: utilization, series: beyondMemory, gpus: 1},
+		"all GPUs":                  {metrics: utilization, series: beyondMemory, gpus: floodFleet},
+		"all GPUs of a large fleet": {metrics: utilization, series: beyondMemory, gpus: 128},
+		"the metric of the fault":   {metrics: floodGPUMetrics[4:], series: beyondMemory, gpus: floodFleet},
+		"a scheduler's metric":      {metrics: []string{"kube_pod_labels"}, series: beyondMemory},
+		"an application's metric":   {metrics: []string{"vllm:num_requests_running"}, series: beyondMemory},
+		"after an eviction":         {metrics: utilization, series: beyondMemory, gpus: floodFleet, evicted: true},
 		"one GPU with max_series":   {metrics: floodGPUMetrics, series: 40_000, gpus: 1, flags: limited},
-		"all metrics of an HA pair": {metrics: floodGPUMetrics, series: 30_000, gpus: floodFleet, isPair: true},
-		"long values":               {metrics: floodGPUMetrics, series: 15_000, gpus: 1, label: "namespace", padding: 1900},
-		"the ID of a GPU":           {metrics: floodGPUMetrics, series: 40_000, gpus: 1, label: "UUID"},
+		"all metrics of an HA pair": {metrics: floodGPUMetrics, series: 100_000, gpus: floodFleet, isPair: true},
+		"long values":               {metrics: floodGPUMetrics, series: 150_000, gpus: 1, label: "namespace", padding: 1900},
+		"the ID of a GPU":           {metrics: floodGPUMetrics, series: 200_000, gpus: 1, label: "UUID"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			s := startVarve(t, t.TempDir(), append(f.flags, "--gpu.model", "--memory.limit=512MiB")...)
+			flags := append(f.flags, "--gpu.model", "--memory.limit=512MiB", "--web.enable-admin-api")
+			s := startVarve(t, t.TempDir(), flags...)
 			// scrapeUntil sends the fleet and the flood every 30 seconds.
 			var next, failedAt time.Time
-			refused := 0
 			scrapeUntil := func(condition string, holds func() bool) {
 				waitFor(t, condition, func() bool {
 					if time.Now().After(next) {
 						next = time.Now().Add(30 * time.Second)
 						f.sendFleet(s, !failedAt.IsZero())
-						refused += f.send(s)
+						f.send(s)
 					}
 					return holds()
 				})
 			}
 			// The model must know the GPUs before the flood, and have read the flood before the fault.
 			f.sendFleet(s, false)
+			if f.evicted {
+				time.Sleep(time.Until(time.Now().Truncate(time.Minute).Add(time.Minute + time.Second)))
+				f.send(s)
+				require.Equal(t, http.StatusOK, postStatus(s.url+"/ingester/flush"))
+				f.first += f.series
+			}
 			floodStart := time.Now().Truncate(time.Minute).Add(time.Minute)
 			time.Sleep(time.Until(floodStart.Add(time.Second)))
 			scrapeUntil("the model has read the flood", func() bool {
-				return len(s.instant(fmt.Sprint("varve:gpu_model_timestamp_seconds > ", floodStart.Unix()), time.Now())) > 0
+				const query = "varve:gpu_model_failed_reads and on () varve:gpu_model_timestamp_seconds > "
+				resp := s.get("/api/v1/query", url.Values{"query": {fmt.Sprint(query, floodStart.Unix())}})
+				return resp.Status == "success" && len(resp.result(t)) > 0 // A step may hold all memory of queries.
 			})
-			require.Positive(t, refused)
 
 			failedAt = time.Now()
 			f.sendFleet(s, true)
@@ -253,14 +267,11 @@ func (f labelFlood) fleet(at time.Time, hasFailed bool) []byte {
 	return e.Snappy()
 }
 
-// send sends one scrape of the flood without retries, and returns how many of its requests were refused.
-func (f labelFlood) send(s *server) (refused int) {
+// send sends one scrape of the flood without retries.
+func (f labelFlood) send(s *server) {
 	for body := range f.requests(time.Now()) {
-		if code, _ := s.post(remotewrite.Protocol1, body); code != http.StatusNoContent {
-			refused++
-		}
+		s.post(remotewrite.Protocol1, body)
 	}
-	return refused
 }
 
 // requests returns the requests of one scrape of the flood.

@@ -3,7 +3,6 @@ package gpu_test
 import (
 	"context"
 	"fmt"
-	"math"
 	"regexp"
 	"slices"
 	"strconv"
@@ -11,6 +10,7 @@ import (
 	"testing"
 
 	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/util/annotations"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
@@ -18,9 +18,7 @@ import (
 	"github.com/varvedb/varve/gpu/gputest"
 	"github.com/varvedb/varve/gpu/inventory"
 	"github.com/varvedb/varve/gpu/ledger"
-	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/rules"
-	"github.com/varvedb/varve/pkg/series"
 )
 
 const floodedGPU = `UUID="GPU-01",gpu="0",Hostname="n1",instance="n1:9400",job="dcgm",cluster="c",GPU_I_ID="",` +
@@ -108,99 +106,45 @@ func TestRunawayLabelsSpareOtherGPUs(t *testing.T) {
 	}
 }
 
-// withQueryLimit fails the queries that select more than n series of a metric, as a querier does at its memory limit.
-func withQueryLimit(db memDB, n int) rules.QueryFunc {
-	return func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
-		m, err := db.Query(ctx, q)
-		if len(m) > n {
-			return nil, series.Errorf(series.Limited, "%w", budget.ErrExceeded)
-		}
-		return m, err
-	}
-}
-
-// record returns the results of the first three steps.
-func record(t *testing.T, maxReadBytes int64, query rules.QueryFunc) memDB {
-	cfg := gpu.DefaultConfig()
-	cfg.MaxReadBytes = maxReadBytes
-	recorder := gpu.NewRecorder(modelSpec(t, cfg), gpu.Options{})
-	results := memDB{}
-	for m := range 3 {
-		steps := rules.Steps{Start: minute(m), End: minute(m), Interval: minute(1) - minute(0)}
-		_, err := recorder.Record(t.Context(), query, steps, results.Write)
-		require.NoError(t, err)
-	}
-	return results
-}
-
-func TestReadInPartsHasTheSameResults(t *testing.T) {
-	t.Parallel()
-	db := sharedGPUs()
-	want := record(t, 0, db.Query).Matrix()
-	require.NotEmpty(t, want)
-	require.Equal(t, want.String(), record(t, 1<<20, withQueryLimit(db, 20)).Matrix().String())
-}
-
-// Each step is within the bounds of a read, but the 30 steps together are not.
+// Each step is within the bound of a read, but the 30 steps together are not.
 func TestChurnOfALongRangeIsNoFlood(t *testing.T) {
 	t.Parallel()
 	db := memDB{}
 	for m := range 30 {
 		db.Constant(fmt.Sprintf(`DCGM_FI_DEV_GPU_UTIL{UUID="GPU-1",Hostname="n1",namespace="ml",pod="p%d"}`, m), m, m, 90)
 	}
-	replay := func(maxReadBytes int64) string {
+	thinned := 0
+	query := func(ctx context.Context, q rules.Query) (promql.Matrix, error) {
+		m, err := db.Query(ctx, q)
+		if q.Bound != nil && len(m) > 8 {
+			thinned++
+			q.OnAnnotations(annotations.New().Add(rules.ErrThinned))
+			m = m[:8]
+		}
+		return m, err
+	}
+	replay := func(maxReadBytes int64) (string, error) {
 		cfg := gpu.DefaultConfig()
 		cfg.MaxReadBytes = maxReadBytes
 		results := memDB{}
-		r := rules.Replay{MinTime: minute(0), MaxTime: minute(29), Query: db.Query, Append: results.Write}
+		r := rules.Replay{MinTime: minute(0), MaxTime: minute(29), Query: query, Append: results.Write}
 		modelSpec(t, cfg).Recording().AddTo(&r)
 		_, err := r.Run(t.Context())
-		require.NoError(t, err)
-		return results.Matrix().String()
+		return results.Matrix().String(), err
 	}
-	require.Equal(t, replay(0), replay(3<<10))
-}
+	want, err := replay(0)
+	require.NoError(t, err)
+	got, err := replay(1)
+	require.NoError(t, err)
+	require.Equal(t, want, got)
+	require.Positive(t, thinned)
 
-func TestFloodBeyondTheBoundsOfARead(t *testing.T) {
-	t.Parallel()
-	runaways := allRunaways()
-	if testing.Short() {
-		runaways = []runaway{{"dcgm", "pod"}, {"dcgm", "UUID"}, {"dcgm", "job"}, {"kubernetes", "pod"}, {"vllm", "engine"}}
+	// A single step beyond the bound is a flood, which a replay does not compute from a part of its series.
+	for pod := range 10 {
+		db.Constant(fmt.Sprintf(`DCGM_FI_DEV_GPU_UTIL{UUID="GPU-1",Hostname="n1",pod="flood%d"}`, pod), 20, 20, 90)
 	}
-	for _, r := range runaways {
-		for bound, maxSeries := range map[string]int{"table": math.MaxInt, "query": 100} {
-			t.Run(r.String()+"/"+bound, func(t *testing.T) {
-				results := record(t, 30<<10, withQueryLimit(r.flood(300), maxSeries))
-				last := func(selector string) (sum float64) {
-					m, err := results.Query(t.Context(), rules.Query{Expr: selector, Steps: rules.At(minute(2))})
-					require.NoError(t, err)
-					for _, s := range m {
-						sum += s.Floats[0].F
-					}
-					return sum
-				}
-				assert.EqualValues(t, 1, last(`count(`+inventory.MetricHealthy+`{uuid="02"} == 0)`))
-				assert.Positive(t, last(ledger.GPUSeconds+`{uuid="02"}`))
-				if r.label == "pod" {
-					assert.Positive(t, last("varve:gpu_model_failed_reads"))
-				}
-			})
-		}
-	}
-}
-
-// The flood is on the metric and the GPU of the fault, whose series is the last by its labels.
-func TestFaultOutlastsFloodOfItsOwnMetric(t *testing.T) {
-	t.Parallel()
-	db := runaway{"dcgm", "pod"}.flood(300)
-	db.Constant(`DCGM_FI_DEV_XID_ERRORS{`+strings.Replace(floodedGPU, "train-0", "z", 1)+`}`, 2, 2, 79)
-	for _, maxSeries := range []int{math.MaxInt, 100} {
-		results := record(t, 30<<10, withQueryLimit(db, maxSeries))
-		q := rules.Query{Expr: `varve:gpu_fault_timestamp_seconds{uuid="01",xid="79"}`, Steps: rules.At(minute(2))}
-		m, err := results.Query(t.Context(), q)
-		require.NoError(t, err)
-		require.NotEmpty(t, m, "%d series for each query", maxSeries)
-	}
+	_, err = replay(1)
+	require.ErrorIs(t, err, rules.ErrThinned)
 }
 
 func TestRunawayIDAddsNoGPUs(t *testing.T) {

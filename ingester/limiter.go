@@ -56,7 +56,6 @@ type limiter struct {
 
 	mu         sync.Mutex // Guards the fields below. The head calls count under a lock, so never call the head with mu.
 	priority   map[string]admit.Holding
-	recent     map[string]*recentInput // By metric. createMu, not mu, guards the scans in its values.
 	hold       admit.Hold
 	allowances allowances
 	bySlot     [slots.Count]int32 // The series in the head.
@@ -114,9 +113,6 @@ func (l *limiter) admit(ls series.LabelBytes, sample *head.Sample) (allowance *a
 	m := l.memory.State()
 	newName := l.newLabelName(ls)
 	s := admit.Series{Metric: string(ls.Get(model.MetricNameLabel)), HasNewName: newName != ""}
-	if m.Limit > 0 {
-		s.RecentBytes = l.recentBytes(s.Metric, sample.T, m.MaxRecentBytes())
-	}
 	if !t.Oversized() {
 		l.oversizedSince = time.Time{}
 	}
@@ -209,9 +205,6 @@ func (l *limiter) explain(cause admit.Cause, newName string) error {
 		}
 		return fmt.Errorf("per-tenant series limit of %d exceeded%s; find runaway labels with varve usage, or raise "+
 			"max_series above varve_tenant_series", l.maxSeries(), scope)
-	case admit.InputSize:
-		return fmt.Errorf("the metric has more series than the GPU model can read within the memory limit of %d bytes; "+
-			"find its runaway label with varve usage, or raise --memory.limit", l.cfg.MemoryLimit)
 	case admit.Start:
 		return errors.New("ingester is starting, and needs its memory for the series on disk; retry later")
 	case admit.HeadSize:
@@ -368,9 +361,7 @@ func (l *limiter) count(s *head.Series, delta, labelBytes int, total head.Metric
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	metric := s.Name().Metric
-	if before := l.priority[metric]; delta < 0 && before.Class == admit.Input {
-		last, _ := s.Last()
-		l.noteEvicted(metric, last, before.Bytes/int64(before.Series))
+	if delta < 0 && l.priority[metric].Class == admit.Input {
 		l.allowances.remove(s)
 	}
 	if class := l.classOf(metric); class != admit.Ordinary && total.Series > 0 {

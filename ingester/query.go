@@ -53,11 +53,18 @@ func (i *Ingester) Labels(
 	return values, nil, err
 }
 
+// boundDivisor makes a source.Quota 5% of the memory limit. In the sites of docs/guides/sizing.md, the largest metric
+// that the GPU model reads takes 2%, and twice that after a rollout.
+const boundDivisor = 20
+
 // read calls f to serve a request. It leaves damaged blocks to the bucket if the querier reads them there, and
 // otherwise fails. It calls f again if f fails on such a block.
 func (h *tenantHead) read(req source.Request, f func(local.DB, source.Request) error) error {
 	skip := func(id ulid.ULID) bool { return h.shipper.LeavesToBucket(req, id) }
-	db := local.DB{Head: h.db, Cache: h.indexCache, Epoch: h.epoch, OnBlockError: h.shipper.OnBlockError, Skip: skip}
+	db := local.DB{
+		Head: h.db, Cache: h.indexCache, Epoch: h.epoch, OnBlockError: h.shipper.OnBlockError, Skip: skip,
+		BoundBytes: h.cfg.MemoryLimit / boundDivisor,
+	}
 	localReq := req
 	if req.SkipUploaded {
 		localReq.Uploaded = h.skippable(req.Uploaded)

@@ -43,8 +43,6 @@ func (a *batchAppender) refuse(r *refusal) {
 		reason = series.ReasonTooManyLabels
 	case admit.ActiveSeries:
 		reason = series.ReasonSeriesLimit
-	case admit.InputSize:
-		reason = series.ReasonMemoryFull
 	case admit.FullMemory, admit.HeadSize:
 		reason = series.ReasonMemoryFull
 		a.head.metrics.memoryRejections.Inc()

@@ -41,6 +41,7 @@ type engine struct {
 	sink rules.Sink // may be nil; see rules.Query.Sink
 	// identity may be nil; see rules.Query.Identity.
 	identity func(labels.Labels) uint64
+	bound    *rules.Bound // may be nil
 }
 
 func (e engine) NewInstantQuery(

@@ -47,6 +47,7 @@ type read struct {
 	promQL      bool // Annotate what a query should know, such as the days that it omits.
 	allReplicas bool // See source.Request.
 	limit       int  // See source.Request.
+	bound       *source.Bound
 
 	// prefersBucket makes the read take recent periods from the bucket, although the ingesters may still have their
 	// samples. If it does so, it sets *bypassedIngesters.

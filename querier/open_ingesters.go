@@ -72,6 +72,7 @@ func (sel *selected) scanIngesters(probed []*catalog.Period) error {
 	mint, maxt := sel.rules.ReadRange(sel.read.start, sel.read.end)
 	req := sel.request(sel.selectors(), mint, maxt)
 	req.Probe = sel.probes(probed)
+	req.Bound = sel.read.bound
 	if sel.view != nil {
 		req.Uploaded = sel.stores.uploadedBlocks(sel.view, mint, maxt)
 		// A query of compacted periods takes all it can from the bucket, because Parquet is faster to scan in bulk.

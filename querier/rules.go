@@ -57,6 +57,7 @@ func (q *Querier) evaluate(ctx context.Context, query rules.Query) (promql.Matri
 	query.Wrap = nil
 	engine.sink = query.Sink
 	engine.identity = query.Identity
+	engine.bound = query.Bound
 	engine.cache = nil
 	engine.parser = promparser.Parser{Limiter: &promparser.Limiter{Reserve: memory.Reserve}}
 	if query.Internal {

@@ -15,9 +15,11 @@ import (
 	"github.com/varvedb/varve/blocks/replicas"
 	"github.com/varvedb/varve/blocks/samples"
 	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/pkg/bucket"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/querystats"
+	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/querier/exec"
@@ -159,6 +161,7 @@ type leaf struct {
 	hints    *retryHints
 	selected *selected // Nil for a foreign storage.Queryable.
 	annos    annotations.Annotations
+	bound    *scanBound // May be nil.
 	// stats and memory account for this scan alone. They are nil unless the query is analyzed.
 	stats  *querystats.Stats
 	memory *budget.Budget
@@ -211,6 +214,7 @@ func (o *scanOpener) openReader(ctx context.Context, l *leaf) error {
 	if err != nil {
 		return err
 	}
+	l.bound = newScanBound(o.q.e.bound, set.Summary)
 	l.Reader, err = reader.New(ctx, req, set, o.hints.has(hasHistograms, l.scan.Selector()))
 	if err != nil {
 		return err
@@ -256,6 +260,9 @@ func (o *scanOpener) register(l *leaf) {
 func (o *scanOpener) newRead(ctx context.Context, sc *plan.Scan) (r read, err error) {
 	r = read{Scan: sc, promQL: true, allReplicas: o.hints.has(unconfirmed, wholeQuery)}
 	r.start, r.end = sc.Bounds()
+	if b := o.q.e.bound; b != nil {
+		r.bound = &source.Bound{Subjects: b.Subjects, Start: r.start, End: r.end}
+	}
 	r.aliases = o.q.stores.metricAliases(ctx, sc.Matchers)
 	if o.hints.has(needsRaw, sc.Selector()) {
 		r.mode = rawOnly
@@ -317,6 +324,9 @@ func (l *leaf) Read(ctx context.Context, from, to *encoding.ID, keep func(*strea
 		ctx = budget.NewContext(querystats.WithStats(ctx, l.stats), l.memory)
 	}
 	next := l.Reader.Read(ctx, from, to, keep)
+	if l.bound != nil {
+		next = l.bound.thin(next)
+	}
 	return func() (*stream.Series, error) {
 		s, err := next()
 		if err != nil {
@@ -334,5 +344,8 @@ func (l *leaf) Err() error {
 
 func (l *leaf) Annotations() annotations.Annotations {
 	annos := l.Reader.Annotations()
+	if l.bound != nil && l.bound.thinned.Load() {
+		annos.Add(rules.ErrThinned)
+	}
 	return annos.Merge(l.annos)
 }

@@ -63,7 +63,7 @@ func (s *splitter) split(ctx context.Context, q *query) (_ []split.Task, reason 
 	}
 	// Other queriers can reach neither foreign storage nor a function in this process.
 	hasCallback := q.e.wrap != nil || q.e.sink != nil || q.e.identity != nil
-	if q.stores != s.stores || hasCallback {
+	if q.stores != s.stores || hasCallback || q.e.bound != nil {
 		return nil, ""
 	}
 	tenantID, err := tenant.FromContext(ctx)

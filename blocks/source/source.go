@@ -72,6 +72,8 @@ type Request struct {
 
 	// The remaining fields concern only ingesters, whose samples may be in the bucket too.
 
+	// Bound, if set, lets an ingester leave out series. It then sets Summary.Truncated.
+	Bound *Bound
 	// Probe lists sorted, disjoint time ranges for Summary.Occupied.
 	Probe []block.TimeRange
 	// Uploaded lists TSDB blocks that the caller can read from the bucket. If SkipUploaded is set, they are omitted.
@@ -125,7 +127,7 @@ type Summary struct {
 	Histograms bool
 	// Quantiles holds increasing IDs that divide the series of the largest metric into about equal parts.
 	Quantiles []encoding.ID
-	// Truncated is set if the source stopped at Request.Limit.
+	// Truncated is set if the source stopped at Request.Limit, or left out series for Request.Bound.
 	Truncated bool
 
 	// Occupied lists the elements of Request.Probe in which the series have samples.

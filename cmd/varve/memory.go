@@ -57,10 +57,10 @@ func maxSharers(limit int64, roles gossip.Role) int {
 	return int(limit / (64 << 10))
 }
 
-// maxReadBytes bounds one read of the GPU model. A series takes about 1 KiB, which the reads of a source share.
+// maxReadBytes bounds one read of the GPU model. Beside an ingester, it has room for all that the ingester returns.
 func maxReadBytes(limit int64, roles gossip.Role) int64 {
 	if roles&gossip.Ingester == 0 {
 		return limit / 5
 	}
-	return limit / 20
+	return limit / 10
 }

@@ -202,3 +202,46 @@ func TestConfigCheckWarnsOfLostInputs(t *testing.T) {
 		assert.Regexp(t, c.want, warnings.String(), name)
 	}
 }
+
+// An HA pair sends the five phases of 4,600 finished pods.
+func TestInputOfTheModelMayUseFreeMemory(t *testing.T) {
+	t.Parallel()
+	s := startGPUServer(t, "--memory.limit=512MiB")
+	for _, replica := range []string{"prometheus-k8s-0", "prometheus-k8s-1"} {
+		for _, phase := range []string{"Pending", "Running", "Succeeded", "Failed", "Unknown"} {
+			status := s.writeSeries(t, "anonymous", "kube_pod_status_phase", 4600, "phase", phase,
+				"prometheus_replica", replica, "pod", strings.Repeat("x", 250))
+			require.Equal(t, http.StatusNoContent, status)
+		}
+	}
+}
+
+// The flood is larger than a read may be, and lies in the head or in a local block when a GPU fails.
+func TestFloodBeyondAReadSparesGPUAlerts(t *testing.T) {
+	t.Parallel()
+	for _, place := range []string{"head", "block"} {
+		t.Run(place, func(t *testing.T) {
+			s := startGPUServer(t, "--memory.limit=512MiB")
+			const metric = "DCGM_FI_DEV_ROW_REMAP_FAILURE"
+			write := func(gpu, pods int, v float64) {
+				s.writeGPUs(t, func(b gpuBatch) {
+					for pod := range pods {
+						for _, name := range []string{"DCGM_FI_DEV_GPU_TEMP", metric} {
+							b.Sample(series.FromStrings("__name__", name, "UUID", fmt.Sprint("GPU-", gpu), "Hostname", "n1",
+								"request", fmt.Sprint(pod, strings.Repeat("x", 2000))), time.Now().UnixMilli(), v)
+						}
+					}
+				})
+			}
+			for gpu := range 6 {
+				write(gpu, 2000, 0)
+			}
+			if place == "block" {
+				require.NoError(t, s.ingester.Flush(t.Context()))
+			}
+			write(9, 1, 1)
+			s.waitModel(t, `ALERTS{alertname="GPURowRemapFailed"}`)
+			s.waitModel(t, `varve:gpu_model_failed_reads{error=~".*too many series.*"}`)
+		})
+	}
+}

@@ -30,7 +30,7 @@ type Config struct {
 	// MaxSharers is how many workloads a tenant's GPUs may name at one step beyond one for each GPU or partition, or 0
 	// for any number. It bounds the memory of the model and of its results.
 	MaxSharers int
-	// MaxReadBytes bounds the memory of the distinct label sets that one read keeps, unless it is 0; see table.trim.
+	// MaxReadBytes is the rules.Bound of each read, unless it is 0.
 	MaxReadBytes int64
 	// QuerySettings describes the server's settings that change what queries return, such as metric aliases.
 	QuerySettings string

@@ -43,7 +43,6 @@ type LabelSet struct {
 	Cache struct{ GPU, Identity, Owner any }
 
 	run      int // The scanner's last run that had this set.
-	firstRun int // The run since which the scanner has had it.
 	rowIndex int // Its position in the last table that had it.
 }
 

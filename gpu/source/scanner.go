@@ -12,6 +12,7 @@ import (
 
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/util/annotations"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/varvedb/varve/pkg/alias"
@@ -51,9 +52,9 @@ type Scanner struct {
 	// mu guards what concurrent reads share: the fields below, and the label sets. A read holds it except during its
 	// query, which is the costly part.
 	mu          sync.Mutex
-	run         int   // Counts the calls of ReadFields. Cached values note the last run that used them.
-	customBytes int64 // What the tenant's own reads have returned in this run.
-	isFlooded   bool  // See IsFlooded.
+	run         int     // Counts the calls of ReadFields. Cached values note the last run that used them.
+	customBytes int64   // What the tenant's own reads have returned in this run.
+	thinned     []*Read // Those of this run that have left out series.
 	caches      map[*Schema]*labelCache
 	tables      map[*Read]*table
 	samples     map[*Read]sample
@@ -187,11 +188,26 @@ func (s *Scanner) readEach(
 }
 
 // IsFlooded reports whether a read of the current run has left out series, because it had too many.
-func (s *Scanner) IsFlooded() bool { return s.isFlooded }
+func (s *Scanner) IsFlooded() bool { return len(s.thinned) > 0 }
+
+// CheckComplete fails if such a read is one that the model cannot do without.
+func (s *Scanner) CheckComplete() error {
+	for _, r := range s.thinned {
+		if !r.isOptional() {
+			return fmt.Errorf("read %s of source %s: %w", r.Field, r.Name, rules.ErrThinned)
+		}
+	}
+	return nil
+}
+
+func (r *Read) isOptional() bool { return r.Custom || r.Traits&isSignal != 0 }
 
 // startRun forgets what the last run has not used.
 func (s *Scanner) startRun() {
 	maps.DeleteFunc(s.tables, func(_ *Read, t *table) bool { return t.run != s.run })
+	for _, r := range s.thinned { // Each run must learn by itself that it lacks series.
+		delete(s.samples, r)
+	}
 	// Of the sampled reads, keep only the results of one step, which the next steps can share.
 	maps.DeleteFunc(s.samples, func(_ *Read, last sample) bool { return last.steps.Len() > 1 })
 	for _, c := range s.caches {
@@ -199,14 +215,18 @@ func (s *Scanner) startRun() {
 	}
 	s.run++
 	s.customBytes = 0
-	s.isFlooded = false
+	s.thinned = nil
 }
 
 // readSteps is like read, but queries every step. The caller must hold s.mu.
 func (s *Scanner) readSteps(
 	ctx context.Context, query rules.QueryFunc, r *Read, steps rules.Steps, only *labels.Matcher,
 ) ([]Row, error) {
-	q := rules.Query{Steps: steps, Lookback: Lookback}
+	sc := r.Scan.narrow(only)
+	if !s.AsStored {
+		sc = sc.acrossRenames(r.Schema)
+	}
+	q := rules.Query{Expr: sc.Expr(steps.Interval), Steps: steps, Lookback: Lookback}
 	// Descriptions are read ahead of the steps; table.finish moves the points back.
 	q.Steps.Start += r.Scan.ahead.Milliseconds()
 	q.Steps.End += r.Scan.ahead.Milliseconds()
@@ -214,11 +234,18 @@ func (s *Scanner) readSteps(
 	if r.Traits&(OfWorkload|isFact|isTotal|isDescription) != 0 {
 		q.Lookback = MinSilence
 	}
+	isThinned := false
+	if s.cfg.MaxReadBytes > 0 {
+		subjects := slices.Concat(r.Labels.ID, r.Labels.Pod, r.Labels.Job, s.cfg.NodeLabels)
+		q.Bound = &rules.Bound{Subjects: subjects, Bytes: s.cfg.MaxReadBytes}
+		q.OnAnnotations = func(annos annotations.Annotations) {
+			isThinned = isThinned || slices.Contains(annos.AsErrors(), rules.ErrThinned)
+		}
+	}
 
-	t, err := s.fillTable(ctx, query, r, r.Scan.narrow(only), q)
+	t, err := s.fillTable(ctx, query, r, q)
 	if err != nil {
-		isOptional := r.Custom || r.Traits&isSignal != 0
-		if isOptional && ctx.Err() == nil && !rules.Retryable(err) {
+		if r.isOptional() && ctx.Err() == nil && !rules.Retryable(err) {
 			return r.failure(err, steps), nil
 		}
 		return nil, fmt.Errorf("read %s of source %s: %w", r.Field, r.Name, err)
@@ -232,29 +259,19 @@ func (s *Scanner) readSteps(
 	if len(t.rows) > 0 && steps.Len() <= 2 {
 		s.tables[r] = t
 	}
-	rows := t.finish()
-	if t.isIncomplete {
-		s.isFlooded = true
-		rows = append(rows, r.failure(errFlooded, steps)...)
+	if isThinned {
+		s.thinned = append(s.thinned, r)
+		return append(t.finish(), r.failure(rules.ErrThinned, steps)...), nil
 	}
-	return rows, nil
+	return t.finish(), nil
 }
 
-// fillTable evaluates the scan of a read as q says, and collects its series. It releases s.mu meanwhile.
-func (s *Scanner) fillTable(
-	ctx context.Context, query rules.QueryFunc, r *Read, sc Scan, q rules.Query,
-) (*table, error) {
+// fillTable runs the query of a read, and collects its series. It releases s.mu meanwhile.
+func (s *Scanner) fillTable(ctx context.Context, query rules.QueryFunc, r *Read, q rules.Query) (*table, error) {
 	t := s.emptyTable(r)
 	s.mu.Unlock()
 	defer s.mu.Lock()
-	err := t.fillInParts(ctx, sc, func(part Scan, sink *table) error {
-		if !s.AsStored {
-			part = part.acrossRenames(r.Schema)
-		}
-		q.Expr = part.Expr(q.Steps.Interval)
-		return q.Into(ctx, query, sink)
-	})
-	if err != nil {
+	if err := q.Into(ctx, query, t); err != nil {
 		return nil, err
 	}
 	if t.bytes > t.maxBytes {
@@ -307,11 +324,6 @@ type table struct {
 	rows            []Row
 	points          []promql.FPoint // Backs the points of the rows.
 	bytes, maxBytes int64
-
-	// These matter only in a flood; see flood.go.
-	labelBytes   int64 // The memory of the rows if each had a label set of its own, without their points.
-	isLarge      bool  // labelBytes has exceeded Config.MaxReadBytes, so further label sets stay out of the cache.
-	isIncomplete bool  // Series have been left out.
 }
 
 func (s *Scanner) emptyTable(r *Read) *table {
@@ -346,25 +358,13 @@ func (t *table) Add(id uint64, ls rules.LabelReader, points []promql.FPoint) {
 	defer t.mu.Unlock()
 	set := t.labelSet(id, ls)
 	set.run = t.run
+	t.bytes += rowSize(set, points)
 	if len(t.points)+len(points) > cap(t.points) { // The earlier rows keep the old array.
 		t.points = make([]promql.FPoint, 0, max(len(points), min(2*cap(t.points), maxTablePoints)))
 	}
 	start := len(t.points)
 	t.points = append(t.points, points...)
-	t.addRow(Row{LabelSet: set, Read: t.read, Points: slices.Clip(t.points[start:])})
-}
-
-// addRow keeps the table within twice Config.MaxReadBytes. The caller must hold t.mu.
-func (t *table) addRow(r Row) {
-	t.rows = append(t.rows, r)
-	t.bytes += rowSize(r.LabelSet, r.Points)
-	t.labelBytes += r.memory()
-	if limit := t.cfg.MaxReadBytes; limit > 0 && t.labelBytes > limit {
-		t.isLarge = true
-		if t.labelBytes > 2*limit {
-			t.trim()
-		}
-	}
+	t.rows = append(t.rows, Row{LabelSet: set, Read: t.read, Points: slices.Clip(t.points[start:])})
 }
 
 func rowSize(set *LabelSet, points []promql.FPoint) int64 {
@@ -384,18 +384,15 @@ func (t *table) labelSet(id uint64, ls rules.LabelReader) *LabelSet {
 	set, exists := c.byKey[string(c.key)]
 	if !exists {
 		set = newLabelSet(c.key)
-		set.firstRun = t.run
 		// The row is temporary: identify stores the GPU and partition in the label set.
 		r := Row{LabelSet: set, Read: t.read}
 		r.identify(t.cfg)
+		c.byKey[set.key] = set
 	}
 	if len(t.read.Presence) > 0 && set.First(t.cfg.ClusterLabels) == "" {
 		set.keepCommon(ls, t.read.Schema, !exists)
 	}
-	if !t.isLarge {
-		c.byKey[set.key] = set
-		t.newIDs[id] = set
-	}
+	t.newIDs[id] = set
 	return set
 }
 
@@ -405,7 +402,6 @@ func (t *table) Retract(from int64) {
 	for _, r := range t.rows {
 		if r.Points[0].T >= from {
 			t.bytes -= rowSize(r.LabelSet, r.Points)
-			t.labelBytes -= r.memory()
 		}
 	}
 	t.rows = slices.DeleteFunc(t.rows, func(r Row) bool { return r.Points[0].T >= from })
@@ -417,10 +413,6 @@ func (t *table) Retract(from int64) {
 
 // finish converts the rows to the steps and the unit of their field, and merges those that have the same label set.
 func (t *table) finish() []Row {
-	if t.isLarge {
-		t.trim()
-		t.cacheSets()
-	}
 	merged := t.rows[:0]
 	for _, r := range t.rows {
 		ahead := r.Scan.ahead.Milliseconds()

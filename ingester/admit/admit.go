@@ -31,7 +31,7 @@ const (
 	Start              // Tenants that are still loading need the memory.
 	FullMemory         // The process is short of memory.
 	HeadSize           // Inactive series have made the head twice as large as the series limit.
-	InputSize          // The GPU model could not read more series of the metric.
+
 )
 
 // Decision is an admission verdict and its cause. The zero value accepts.
@@ -51,9 +51,6 @@ type Series struct {
 	HasNewName   bool // It has a label name that the head lacks. This matters only from MaxLabelNames on.
 	IsHistorical bool // Its sample is over a day old, so retries hold back nothing urgent.
 	Ownership    Ownership
-	// RecentBytes is the size of the recent series of its metric, if that is an Input and the series is recent too; see
-	// ReadWindow.
-	RecentBytes int64
 }
 
 // Class says whether a metric has priority.
@@ -82,9 +79,6 @@ const (
 
 // Decide decides whether a tenant may create a series.
 func Decide(s Series, t Tenant, m Memory) Decision {
-	if m.isUnreadable(s.RecentBytes) { // Not even an eviction would help, so the sender must not wait.
-		return Decision{Reject, InputSize}
-	}
 	d := decideOrdinary(s, t, m)
 	if d.Verdict != Accept && s.Class != Ordinary && fitsBeyondLimits(s, t, m) {
 		return Decision{}

@@ -12,6 +12,8 @@ const (
 	// holdPause is the time without a refusal that ends a hold. Memory may recover in between, but evictions that each
 	// make room for a part of a flood would otherwise let the sender fall ever further behind.
 	holdPause = time.Minute
+	// backlogAge covers the longest range that a live step of the model reads. An older sample delays no alert.
+	backlogAge = 30 * time.Minute
 )
 
 // Hold is the time during which a tenant with GPUs has been refused for lack of memory. The zero value is ready.
@@ -22,7 +24,7 @@ type Hold struct{ first, last time.Time }
 // start and a backlog keep their retries.
 func (h Hold) Limit(refusal Decision, at, now time.Time, m Memory) (Decision, Hold) {
 	lacksMemory := refusal.Cause == FullMemory || refusal.Cause == HeadSize
-	isBacklog := now.Sub(at) > ReadWindow
+	isBacklog := now.Sub(at) > backlogAge
 	if !lacksMemory || isBacklog || m.Starting {
 		return refusal, h
 	}

@@ -1,21 +1,5 @@
 package admit
 
-import "time"
-
-// The GPU model reads all recent series of an Input at each step, and fails if they do not fit beside the head. One
-// Input may therefore not take the whole head, even while memory is free. In the sites of docs/guides/sizing.md, the
-// largest takes 2%.
-const (
-	// ReadWindow covers the longest range that a live step of the model reads. Series are recent if they have a sample
-	// within it.
-	ReadWindow = 30 * time.Minute
-	// readablePercent is the cap of the recent series of one Input, in percent of Memory.Limit.
-	readablePercent = 5
-)
-
-// MaxRecentBytes returns the size at which the recent series of one Input stop. Limit must not be 0.
-func (m Memory) MaxRecentBytes() int64 { return m.percent(readablePercent) }
-
 // A flood of an Input must not keep out the series by which another GPU reports a fault, or reports at all once its pod
 // has changed. So each GPU has an allowance of a few active series in each Input, which it uses when a limit has
 // stopped that Input. All allowances of a tenant share room of their own, again by a dynamic threshold for each Input.
@@ -53,8 +37,4 @@ func DecideAllowance(refusal Decision, isUsedUp bool, own Holding, s Series, t T
 		return refusal
 	}
 	return Decision{}
-}
-
-func (m Memory) isUnreadable(recentBytes int64) bool {
-	return m.Limit > 0 && recentBytes >= m.MaxRecentBytes()
 }

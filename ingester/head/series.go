@@ -61,6 +61,13 @@ func (s *Series) Last() (t int64, stale bool) {
 	return s.pace.Last, s.stale
 }
 
+// IsZero reports whether the newest value is 0, a stale marker or unknown, as it is once its chunk is closed.
+func (s *Series) IsZero() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.floats.value == 0 || s.stale
+}
+
 // IsInactive reports whether Head.NumInactiveSeries counts the series.
 func (s *Series) IsInactive() bool {
 	s.mu.Lock()

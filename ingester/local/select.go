@@ -1,6 +1,7 @@
 package local
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"math"
@@ -49,6 +50,11 @@ type selection struct {
 	pieces    []piece // The first is unused, so that index 0 can end a chain.
 	limit     int     // The maximum number of series, or 0 for no limit.
 	truncated bool
+
+	// See bound.go.
+	charged int64
+	quota   *source.Quota // Nil unless the scan is thinned.
+	thinned bool          // Series have been left out.
 
 	// Buffers for reading the index of a block.
 	builder labels.ScratchBuilder
@@ -118,19 +124,14 @@ func (s *selection) findInHead(ctx context.Context) error {
 			return false
 		}
 		s.inHead = append(s.inHead, headSeries{Series: series, pace: series.Pace()})
-		if len(s.inHead)%batchSize == 0 {
+		overBudget = s.charge(series.Name())
+		if len(s.inHead)%batchSize == 0 && overBudget == nil {
 			overBudget = s.reserve(batchSize * headSeriesBytes)
 		}
 		return overBudget == nil
 	}
-	// No series is added twice, because a source.Request must not have selectors that match the same series.
-	for _, matchers := range s.req.Selectors {
-		if err := s.view.Select(ctx, matchers, s.req.ShardKeys(), add); err != nil {
-			return err
-		}
-		if overBudget != nil {
-			return overBudget
-		}
+	if err := cmp.Or(s.selectInHead(ctx, add), overBudget); err != nil {
+		return err
 	}
 	inLastBatch := len(s.inHead) % batchSize
 	if err := s.reserve(inLastBatch * headSeriesBytes); err != nil {
@@ -139,6 +140,25 @@ func (s *selection) findInHead(ctx context.Context) error {
 	s.names = make([]source.Name, len(s.inHead))
 	for row, series := range s.inHead {
 		s.names[row] = series.Name()
+	}
+	return nil
+}
+
+// selectInHead calls add for the selected series of the head, until it returns false.
+func (s *selection) selectInHead(ctx context.Context, add func(*head.Series) bool) error {
+	if s.quota != nil {
+		return s.selectThinned(ctx, add)
+	}
+	wantsMore := true
+	addAndNote := func(series *head.Series) bool {
+		wantsMore = add(series)
+		return wantsMore
+	}
+	// No series is added twice, because a source.Request must not have selectors that match the same series.
+	for _, matchers := range s.req.Selectors {
+		if err := s.view.Select(ctx, matchers, s.req.ShardKeys(), addAndNote); err != nil || !wantsMore {
+			return err
+		}
 	}
 	return nil
 }
@@ -165,6 +185,9 @@ func (s *selection) findInBlocks(ctx context.Context) error {
 			err := s.db.readBlock(b, func() error {
 				found, err := findCandidates(ctx, b.index, matchers)
 				if err != nil {
+					return err
+				}
+				if found.postings, err = s.thinCandidates(ctx, b, found.postings); err != nil {
 					return err
 				}
 				return s.addCandidates(ctx, b, found)
@@ -339,8 +362,13 @@ func (s *selection) addCandidate(
 	if !inShard || slices.ContainsFunc(filters, rejects) {
 		return nil
 	}
-	if len(clip(e.chunks, s.req.Start, s.req.End)) > 0 {
-		s.add(e.name, piece{block: b, series: e.cachedSeries})
+	if len(clip(e.chunks, s.req.Start, s.req.End)) == 0 || (s.quota != nil && !s.admitFromBlock(e)) {
+		return nil
+	}
+	known := len(s.names)
+	s.add(e.name, piece{block: b, series: e.cachedSeries})
+	if len(s.names) > known {
+		return s.charge(e.name)
 	}
 	return nil
 }

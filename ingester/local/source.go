@@ -33,6 +33,8 @@ type DB struct {
 	OnBlockError func(ulid.ULID, error)
 	// Skip, if set, reports whether to leave a block to the bucket, whatever the request says.
 	Skip func(ulid.ULID) bool
+	// BoundBytes is the size of the source.Quota of a request with a Bound. With 0, such a request gets all series.
+	BoundBytes int64
 }
 
 // BlockError is in the chain of an error that suggests that a block is corrupt.
@@ -49,7 +51,7 @@ func (e *BlockError) Unwrap() error { return e.Err }
 // the block cannot be at fault.
 func (db DB) readBlock(b *blockReader, read func() error) error {
 	err := disk.ReadMapped(read)
-	if bucket.Classify(err) != bucket.Corrupt {
+	if errors.Is(err, errOutgrown) || bucket.Classify(err) != bucket.Corrupt {
 		return err
 	}
 	if db.OnBlockError != nil {
@@ -64,7 +66,13 @@ func (db DB) Scan(ctx context.Context, req source.Request) (source.Selection, er
 	if req.LabelsOnly { // Stopping early would cost a series the samples that it has in later blocks.
 		sel.limit = req.Limit
 	}
-	if err := sel.find(ctx); err != nil {
+	err := sel.find(ctx)
+	if errors.Is(err, errOutgrown) {
+		sel.close()
+		sel = db.newThinnedSelection(ctx, req)
+		err = sel.find(ctx)
+	}
+	if err != nil {
 		sel.close()
 		return nil, err
 	}
@@ -77,7 +85,7 @@ func (db DB) Scan(ctx context.Context, req source.Request) (source.Selection, er
 		return nil, err
 	}
 	list.Info.Blocks = sel.served
-	list.Info.Truncated = sel.truncated
+	list.Info.Truncated = sel.truncated || sel.thinned
 	list.Info.Epoch = db.Epoch + sel.view.Repairs()
 	for _, b := range sel.blocks {
 		list.Info.Opened = append(list.Info.Opened, b.id)

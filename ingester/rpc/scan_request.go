@@ -35,6 +35,9 @@ func toRequest(req source.Request) *storepb.ScanRequest {
 	if o := req.Output; o != nil {
 		out.Output = &storepb.Output{Start: o.Start, End: o.End, Deduplicate: o.Deduplicate, Now: o.Now}
 	}
+	if b := req.Bound; b != nil {
+		out.Bound = &storepb.Bound{Subjects: b.Subjects, Start: b.Start, End: b.End}
+	}
 	for _, pair := range req.Renames {
 		out.Renames = append(out.Renames, pair[:]...)
 	}
@@ -63,6 +66,9 @@ func fromRequest(in *storepb.ScanRequest) (req source.Request, err error) {
 	}
 	if o := in.GetOutput(); o != nil {
 		req.Output = &source.Output{Start: o.GetStart(), End: o.GetEnd(), Deduplicate: o.GetDeduplicate(), Now: o.GetNow()}
+	}
+	if b := in.GetBound(); b != nil {
+		req.Bound = &source.Bound{Subjects: b.GetSubjects(), Start: b.GetStart(), End: b.GetEnd()}
 	}
 	if err := req.Shard.Validate(); err != nil {
 		return req, err

@@ -26,14 +26,6 @@ import (
 // request to another replica.
 var ErrExceeded = httpapi.Execution.Errorf("query memory limit exceeded")
 
-// ErrExceededOnPeer is in the chain of an error that was ErrExceeded in another process. Another replica may have room.
-var ErrExceededOnPeer = errors.New("query memory limit exceeded on a peer")
-
-// IsExceeded reports whether a query has lacked memory in any process, so that a smaller one may succeed.
-func IsExceeded(err error) bool {
-	return errors.Is(err, ErrExceeded) || errors.Is(err, ErrExceededOnPeer)
-}
-
 // Budget limits the memory of one query. A nil Budget is unlimited. It is safe for concurrent use.
 type Budget struct {
 	limit       int64

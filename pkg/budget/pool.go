@@ -18,7 +18,7 @@ import (
 const smallQueryDivisor = 200
 
 // Routine queries may exceed the limit and its overdraft by 1/routineDivisor of the pool's capacity. That is an eighth
-// of --memory.limit. The GPU model reads a larger input in parts.
+// of --memory.limit. The GPU model bounds its reads so that they fit.
 const routineDivisor = 4
 
 // Pool limits the memory of all queries in a process. A tenant or principal that holds less than its share may overdraw

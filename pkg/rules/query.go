@@ -3,6 +3,7 @@ package rules
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"math"
 	"slices"
@@ -65,7 +66,19 @@ type Query struct {
 	// Identity, if set, returns the same key for series of the result that the caller will give the same labels. A
 	// QueryFunc may then omit one that briefly overlaps another because of HA deduplication. Calls can be concurrent.
 	Identity func(labels.Labels) uint64
+	// Bound, if set, lets a QueryFunc leave out series of a selector that has too many. It then adds ErrThinned to the
+	// annotations.
+	Bound *Bound
 }
+
+// Bound limits the series of each selector of a query; see source.Quota.
+type Bound struct {
+	Subjects []string
+	Bytes    int64
+}
+
+// ErrThinned is the annotation of a query whose Bound has left out series.
+var ErrThinned = errors.New("too many series, so some are left out; find the runaway label with varve usage")
 
 // LabelReader reads a label set.
 type LabelReader interface {

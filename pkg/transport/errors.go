@@ -4,11 +4,9 @@ import (
 	"context"
 	"errors"
 
-	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/series"
 )
 
@@ -37,17 +35,8 @@ func ToStatus(err error) error {
 	if err == nil {
 		return nil
 	}
-	s := status.New(kindToCode[series.KindOf(err)], err.Error())
-	if budget.IsExceeded(err) {
-		s, _ = s.WithDetails(&errdetails.QuotaFailure{}) // It fails only for the code OK.
-	}
-	return s.Err()
+	return status.Error(kindToCode[series.KindOf(err)], err.Error())
 }
-
-// exceededError marks the error of a peer as budget.ErrExceededOnPeer, and leaves its text as it is.
-type exceededError struct{ error }
-
-func (e exceededError) Unwrap() []error { return []error{e.error, budget.ErrExceededOnPeer} }
 
 // FromStatus converts a gRPC status to an error with the matching series.Kind. The message is prefixed with peer, for
 // example "ingester a".
@@ -59,11 +48,5 @@ func FromStatus(peer string, err error) error {
 		return series.Errorf(series.Unavailable, "%s: %w", peer, err)
 	}
 	s := status.Convert(err)
-	err = series.Errorf(codeToKind(s.Code()), "%s: %s", peer, s.Message())
-	for _, detail := range s.Details() {
-		if _, isExceeded := detail.(*errdetails.QuotaFailure); isExceeded {
-			return exceededError{err}
-		}
-	}
-	return err
+	return series.Errorf(codeToKind(s.Code()), "%s: %s", peer, s.Message())
 }

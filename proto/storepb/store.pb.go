@@ -144,6 +144,7 @@ type ScanRequest struct {
 	Probe         []*TimeRange           `protobuf:"bytes,12,rep,name=probe,proto3" json:"probe,omitempty"`
 	SkipBlocks    [][]byte               `protobuf:"bytes,13,rep,name=skip_blocks,json=skipBlocks,proto3" json:"skip_blocks,omitempty"` // ULIDs of local blocks that the querier reads from the bucket instead.
 	Output        *Output                `protobuf:"bytes,14,opt,name=output,proto3" json:"output,omitempty"`
+	Bound         *Bound                 `protobuf:"bytes,15,opt,name=bound,proto3" json:"bound,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -276,6 +277,74 @@ func (x *ScanRequest) GetOutput() *Output {
 	return nil
 }
 
+func (x *ScanRequest) GetBound() *Bound {
+	if x != nil {
+		return x.Bound
+	}
+	return nil
+}
+
+// Bound mirrors source.Bound.
+type Bound struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Subjects      []string               `protobuf:"bytes,1,rep,name=subjects,proto3" json:"subjects,omitempty"`
+	Start         int64                  `protobuf:"varint,2,opt,name=start,proto3" json:"start,omitempty"`
+	End           int64                  `protobuf:"varint,3,opt,name=end,proto3" json:"end,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Bound) Reset() {
+	*x = Bound{}
+	mi := &file_store_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Bound) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Bound) ProtoMessage() {}
+
+func (x *Bound) ProtoReflect() protoreflect.Message {
+	mi := &file_store_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Bound.ProtoReflect.Descriptor instead.
+func (*Bound) Descriptor() ([]byte, []int) {
+	return file_store_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *Bound) GetSubjects() []string {
+	if x != nil {
+		return x.Subjects
+	}
+	return nil
+}
+
+func (x *Bound) GetStart() int64 {
+	if x != nil {
+		return x.Start
+	}
+	return 0
+}
+
+func (x *Bound) GetEnd() int64 {
+	if x != nil {
+		return x.End
+	}
+	return 0
+}
+
 // Output mirrors source.Output.
 type Output struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -289,7 +358,7 @@ type Output struct {
 
 func (x *Output) Reset() {
 	*x = Output{}
-	mi := &file_store_proto_msgTypes[3]
+	mi := &file_store_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -301,7 +370,7 @@ func (x *Output) String() string {
 func (*Output) ProtoMessage() {}
 
 func (x *Output) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[3]
+	mi := &file_store_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -314,7 +383,7 @@ func (x *Output) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Output.ProtoReflect.Descriptor instead.
 func (*Output) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{3}
+	return file_store_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Output) GetStart() int64 {
@@ -358,7 +427,7 @@ type Digests struct {
 
 func (x *Digests) Reset() {
 	*x = Digests{}
-	mi := &file_store_proto_msgTypes[4]
+	mi := &file_store_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -370,7 +439,7 @@ func (x *Digests) String() string {
 func (*Digests) ProtoMessage() {}
 
 func (x *Digests) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[4]
+	mi := &file_store_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -383,7 +452,7 @@ func (x *Digests) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Digests.ProtoReflect.Descriptor instead.
 func (*Digests) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{4}
+	return file_store_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Digests) GetGroups() []uint64 {
@@ -425,7 +494,7 @@ type Share struct {
 
 func (x *Share) Reset() {
 	*x = Share{}
-	mi := &file_store_proto_msgTypes[5]
+	mi := &file_store_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -437,7 +506,7 @@ func (x *Share) String() string {
 func (*Share) ProtoMessage() {}
 
 func (x *Share) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[5]
+	mi := &file_store_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -450,7 +519,7 @@ func (x *Share) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Share.ProtoReflect.Descriptor instead.
 func (*Share) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{5}
+	return file_store_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Share) GetSole() []uint64 {
@@ -478,7 +547,7 @@ type TimeRange struct {
 
 func (x *TimeRange) Reset() {
 	*x = TimeRange{}
-	mi := &file_store_proto_msgTypes[6]
+	mi := &file_store_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -490,7 +559,7 @@ func (x *TimeRange) String() string {
 func (*TimeRange) ProtoMessage() {}
 
 func (x *TimeRange) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[6]
+	mi := &file_store_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -503,7 +572,7 @@ func (x *TimeRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TimeRange.ProtoReflect.Descriptor instead.
 func (*TimeRange) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{6}
+	return file_store_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *TimeRange) GetFrom() int64 {
@@ -530,7 +599,7 @@ type SeriesID struct {
 
 func (x *SeriesID) Reset() {
 	*x = SeriesID{}
-	mi := &file_store_proto_msgTypes[7]
+	mi := &file_store_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -542,7 +611,7 @@ func (x *SeriesID) String() string {
 func (*SeriesID) ProtoMessage() {}
 
 func (x *SeriesID) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[7]
+	mi := &file_store_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -555,7 +624,7 @@ func (x *SeriesID) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SeriesID.ProtoReflect.Descriptor instead.
 func (*SeriesID) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{7}
+	return file_store_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *SeriesID) GetLocality() uint64 {
@@ -584,7 +653,7 @@ type ReadRequest struct {
 
 func (x *ReadRequest) Reset() {
 	*x = ReadRequest{}
-	mi := &file_store_proto_msgTypes[8]
+	mi := &file_store_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -596,7 +665,7 @@ func (x *ReadRequest) String() string {
 func (*ReadRequest) ProtoMessage() {}
 
 func (x *ReadRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[8]
+	mi := &file_store_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -609,7 +678,7 @@ func (x *ReadRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadRequest.ProtoReflect.Descriptor instead.
 func (*ReadRequest) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{8}
+	return file_store_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ReadRequest) GetScan() *ScanRequest {
@@ -664,7 +733,7 @@ type Summary struct {
 
 func (x *Summary) Reset() {
 	*x = Summary{}
-	mi := &file_store_proto_msgTypes[9]
+	mi := &file_store_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -676,7 +745,7 @@ func (x *Summary) String() string {
 func (*Summary) ProtoMessage() {}
 
 func (x *Summary) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[9]
+	mi := &file_store_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -689,7 +758,7 @@ func (x *Summary) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Summary.ProtoReflect.Descriptor instead.
 func (*Summary) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{9}
+	return file_store_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Summary) GetSeries() uint64 {
@@ -818,7 +887,7 @@ type ScanFrame struct {
 
 func (x *ScanFrame) Reset() {
 	*x = ScanFrame{}
-	mi := &file_store_proto_msgTypes[10]
+	mi := &file_store_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -830,7 +899,7 @@ func (x *ScanFrame) String() string {
 func (*ScanFrame) ProtoMessage() {}
 
 func (x *ScanFrame) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[10]
+	mi := &file_store_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -843,7 +912,7 @@ func (x *ScanFrame) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScanFrame.ProtoReflect.Descriptor instead.
 func (*ScanFrame) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{10}
+	return file_store_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ScanFrame) GetSummary() *Summary {
@@ -926,7 +995,7 @@ type LabelsRequest struct {
 
 func (x *LabelsRequest) Reset() {
 	*x = LabelsRequest{}
-	mi := &file_store_proto_msgTypes[11]
+	mi := &file_store_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -938,7 +1007,7 @@ func (x *LabelsRequest) String() string {
 func (*LabelsRequest) ProtoMessage() {}
 
 func (x *LabelsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[11]
+	mi := &file_store_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -951,7 +1020,7 @@ func (x *LabelsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LabelsRequest.ProtoReflect.Descriptor instead.
 func (*LabelsRequest) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{11}
+	return file_store_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *LabelsRequest) GetScan() *ScanRequest {
@@ -978,7 +1047,7 @@ type LabelsFrame struct {
 
 func (x *LabelsFrame) Reset() {
 	*x = LabelsFrame{}
-	mi := &file_store_proto_msgTypes[12]
+	mi := &file_store_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -990,7 +1059,7 @@ func (x *LabelsFrame) String() string {
 func (*LabelsFrame) ProtoMessage() {}
 
 func (x *LabelsFrame) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[12]
+	mi := &file_store_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1003,7 +1072,7 @@ func (x *LabelsFrame) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LabelsFrame.ProtoReflect.Descriptor instead.
 func (*LabelsFrame) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{12}
+	return file_store_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *LabelsFrame) GetValues() [][]byte {
@@ -1025,7 +1094,7 @@ type ExemplarsRequest struct {
 
 func (x *ExemplarsRequest) Reset() {
 	*x = ExemplarsRequest{}
-	mi := &file_store_proto_msgTypes[13]
+	mi := &file_store_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1037,7 +1106,7 @@ func (x *ExemplarsRequest) String() string {
 func (*ExemplarsRequest) ProtoMessage() {}
 
 func (x *ExemplarsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[13]
+	mi := &file_store_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1050,7 +1119,7 @@ func (x *ExemplarsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExemplarsRequest.ProtoReflect.Descriptor instead.
 func (*ExemplarsRequest) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{13}
+	return file_store_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ExemplarsRequest) GetTenant() string {
@@ -1093,7 +1162,7 @@ type Exemplar struct {
 
 func (x *Exemplar) Reset() {
 	*x = Exemplar{}
-	mi := &file_store_proto_msgTypes[14]
+	mi := &file_store_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1105,7 +1174,7 @@ func (x *Exemplar) String() string {
 func (*Exemplar) ProtoMessage() {}
 
 func (x *Exemplar) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[14]
+	mi := &file_store_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1118,7 +1187,7 @@ func (x *Exemplar) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Exemplar.ProtoReflect.Descriptor instead.
 func (*Exemplar) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{14}
+	return file_store_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Exemplar) GetLabels() []byte {
@@ -1159,7 +1228,7 @@ type ExemplarSeries struct {
 
 func (x *ExemplarSeries) Reset() {
 	*x = ExemplarSeries{}
-	mi := &file_store_proto_msgTypes[15]
+	mi := &file_store_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1171,7 +1240,7 @@ func (x *ExemplarSeries) String() string {
 func (*ExemplarSeries) ProtoMessage() {}
 
 func (x *ExemplarSeries) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[15]
+	mi := &file_store_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1184,7 +1253,7 @@ func (x *ExemplarSeries) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExemplarSeries.ProtoReflect.Descriptor instead.
 func (*ExemplarSeries) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{15}
+	return file_store_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ExemplarSeries) GetLabels() []byte {
@@ -1210,7 +1279,7 @@ type ExemplarsResponse struct {
 
 func (x *ExemplarsResponse) Reset() {
 	*x = ExemplarsResponse{}
-	mi := &file_store_proto_msgTypes[16]
+	mi := &file_store_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1222,7 +1291,7 @@ func (x *ExemplarsResponse) String() string {
 func (*ExemplarsResponse) ProtoMessage() {}
 
 func (x *ExemplarsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[16]
+	mi := &file_store_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1235,7 +1304,7 @@ func (x *ExemplarsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExemplarsResponse.ProtoReflect.Descriptor instead.
 func (*ExemplarsResponse) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{16}
+	return file_store_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ExemplarsResponse) GetSeries() []*ExemplarSeries {
@@ -1255,7 +1324,7 @@ type MetadataRequest struct {
 
 func (x *MetadataRequest) Reset() {
 	*x = MetadataRequest{}
-	mi := &file_store_proto_msgTypes[17]
+	mi := &file_store_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1267,7 +1336,7 @@ func (x *MetadataRequest) String() string {
 func (*MetadataRequest) ProtoMessage() {}
 
 func (x *MetadataRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[17]
+	mi := &file_store_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1280,7 +1349,7 @@ func (x *MetadataRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetadataRequest.ProtoReflect.Descriptor instead.
 func (*MetadataRequest) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{17}
+	return file_store_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *MetadataRequest) GetTenant() string {
@@ -1306,7 +1375,7 @@ type MetadataResponse struct {
 
 func (x *MetadataResponse) Reset() {
 	*x = MetadataResponse{}
-	mi := &file_store_proto_msgTypes[18]
+	mi := &file_store_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1318,7 +1387,7 @@ func (x *MetadataResponse) String() string {
 func (*MetadataResponse) ProtoMessage() {}
 
 func (x *MetadataResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[18]
+	mi := &file_store_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1331,7 +1400,7 @@ func (x *MetadataResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetadataResponse.ProtoReflect.Descriptor instead.
 func (*MetadataResponse) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{18}
+	return file_store_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *MetadataResponse) GetMetadata() []*MetricMetadata {
@@ -1354,7 +1423,7 @@ type MetricMetadata struct {
 
 func (x *MetricMetadata) Reset() {
 	*x = MetricMetadata{}
-	mi := &file_store_proto_msgTypes[19]
+	mi := &file_store_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1366,7 +1435,7 @@ func (x *MetricMetadata) String() string {
 func (*MetricMetadata) ProtoMessage() {}
 
 func (x *MetricMetadata) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[19]
+	mi := &file_store_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1379,7 +1448,7 @@ func (x *MetricMetadata) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetricMetadata.ProtoReflect.Descriptor instead.
 func (*MetricMetadata) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{19}
+	return file_store_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *MetricMetadata) GetMetricFamilyName() string {
@@ -1420,7 +1489,7 @@ type HeadStatsRequest struct {
 
 func (x *HeadStatsRequest) Reset() {
 	*x = HeadStatsRequest{}
-	mi := &file_store_proto_msgTypes[20]
+	mi := &file_store_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1432,7 +1501,7 @@ func (x *HeadStatsRequest) String() string {
 func (*HeadStatsRequest) ProtoMessage() {}
 
 func (x *HeadStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[20]
+	mi := &file_store_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1445,7 +1514,7 @@ func (x *HeadStatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeadStatsRequest.ProtoReflect.Descriptor instead.
 func (*HeadStatsRequest) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{20}
+	return file_store_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *HeadStatsRequest) GetTenant() string {
@@ -1471,7 +1540,7 @@ type HeadStatsResponse struct {
 
 func (x *HeadStatsResponse) Reset() {
 	*x = HeadStatsResponse{}
-	mi := &file_store_proto_msgTypes[21]
+	mi := &file_store_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1483,7 +1552,7 @@ func (x *HeadStatsResponse) String() string {
 func (*HeadStatsResponse) ProtoMessage() {}
 
 func (x *HeadStatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[21]
+	mi := &file_store_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1496,7 +1565,7 @@ func (x *HeadStatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeadStatsResponse.ProtoReflect.Descriptor instead.
 func (*HeadStatsResponse) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{21}
+	return file_store_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *HeadStatsResponse) GetStats() *HeadStats {
@@ -1526,7 +1595,7 @@ type HeadStats struct {
 
 func (x *HeadStats) Reset() {
 	*x = HeadStats{}
-	mi := &file_store_proto_msgTypes[22]
+	mi := &file_store_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1538,7 +1607,7 @@ func (x *HeadStats) String() string {
 func (*HeadStats) ProtoMessage() {}
 
 func (x *HeadStats) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[22]
+	mi := &file_store_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1551,7 +1620,7 @@ func (x *HeadStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HeadStats.ProtoReflect.Descriptor instead.
 func (*HeadStats) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{22}
+	return file_store_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *HeadStats) GetSeries() uint64 {
@@ -1642,7 +1711,7 @@ type Distinct struct {
 
 func (x *Distinct) Reset() {
 	*x = Distinct{}
-	mi := &file_store_proto_msgTypes[23]
+	mi := &file_store_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1654,7 +1723,7 @@ func (x *Distinct) String() string {
 func (*Distinct) ProtoMessage() {}
 
 func (x *Distinct) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[23]
+	mi := &file_store_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1667,7 +1736,7 @@ func (x *Distinct) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Distinct.ProtoReflect.Descriptor instead.
 func (*Distinct) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{23}
+	return file_store_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Distinct) GetCount() uint64 {
@@ -1695,7 +1764,7 @@ type VersionsRequest struct {
 
 func (x *VersionsRequest) Reset() {
 	*x = VersionsRequest{}
-	mi := &file_store_proto_msgTypes[24]
+	mi := &file_store_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1707,7 +1776,7 @@ func (x *VersionsRequest) String() string {
 func (*VersionsRequest) ProtoMessage() {}
 
 func (x *VersionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[24]
+	mi := &file_store_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1720,7 +1789,7 @@ func (x *VersionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VersionsRequest.ProtoReflect.Descriptor instead.
 func (*VersionsRequest) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{24}
+	return file_store_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *VersionsRequest) GetTenant() string {
@@ -1753,7 +1822,7 @@ type VersionsResponse struct {
 
 func (x *VersionsResponse) Reset() {
 	*x = VersionsResponse{}
-	mi := &file_store_proto_msgTypes[25]
+	mi := &file_store_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1765,7 +1834,7 @@ func (x *VersionsResponse) String() string {
 func (*VersionsResponse) ProtoMessage() {}
 
 func (x *VersionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_store_proto_msgTypes[25]
+	mi := &file_store_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1778,7 +1847,7 @@ func (x *VersionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VersionsResponse.ProtoReflect.Descriptor instead.
 func (*VersionsResponse) Descriptor() ([]byte, []int) {
-	return file_store_proto_rawDescGZIP(), []int{25}
+	return file_store_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *VersionsResponse) GetVersions() []uint64 {
@@ -1798,7 +1867,7 @@ const file_store_proto_rawDesc = "" +
 	"\x04name\x18\x02 \x01(\fR\x04name\x12\x14\n" +
 	"\x05value\x18\x03 \x01(\fR\x05value\"I\n" +
 	"\rLabelMatchers\x128\n" +
-	"\bmatchers\x18\x01 \x03(\v2\x1c.varve.store.v1.LabelMatcherR\bmatchers\"\xeb\x03\n" +
+	"\bmatchers\x18\x01 \x03(\v2\x1c.varve.store.v1.LabelMatcherR\bmatchers\"\x98\x04\n" +
 	"\vScanRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12;\n" +
 	"\tselectors\x18\x02 \x03(\v2\x1d.varve.store.v1.LabelMatchersR\tselectors\x12\x14\n" +
@@ -1818,7 +1887,12 @@ const file_store_proto_rawDesc = "" +
 	"\x05probe\x18\f \x03(\v2\x19.varve.store.v1.TimeRangeR\x05probe\x12\x1f\n" +
 	"\vskip_blocks\x18\r \x03(\fR\n" +
 	"skipBlocks\x12.\n" +
-	"\x06output\x18\x0e \x01(\v2\x16.varve.store.v1.OutputR\x06output\"d\n" +
+	"\x06output\x18\x0e \x01(\v2\x16.varve.store.v1.OutputR\x06output\x12+\n" +
+	"\x05bound\x18\x0f \x01(\v2\x15.varve.store.v1.BoundR\x05bound\"K\n" +
+	"\x05Bound\x12\x1a\n" +
+	"\bsubjects\x18\x01 \x03(\tR\bsubjects\x12\x14\n" +
+	"\x05start\x18\x02 \x01(\x03R\x05start\x12\x10\n" +
+	"\x03end\x18\x03 \x01(\x03R\x03end\"d\n" +
 	"\x06Output\x12\x14\n" +
 	"\x05start\x18\x01 \x01(\x03R\x05start\x12\x10\n" +
 	"\x03end\x18\x02 \x01(\x03R\x03end\x12 \n" +
@@ -1968,85 +2042,87 @@ func file_store_proto_rawDescGZIP() []byte {
 	return file_store_proto_rawDescData
 }
 
-var file_store_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
+var file_store_proto_msgTypes = make([]protoimpl.MessageInfo, 32)
 var file_store_proto_goTypes = []any{
 	(*LabelMatcher)(nil),      // 0: varve.store.v1.LabelMatcher
 	(*LabelMatchers)(nil),     // 1: varve.store.v1.LabelMatchers
 	(*ScanRequest)(nil),       // 2: varve.store.v1.ScanRequest
-	(*Output)(nil),            // 3: varve.store.v1.Output
-	(*Digests)(nil),           // 4: varve.store.v1.Digests
-	(*Share)(nil),             // 5: varve.store.v1.Share
-	(*TimeRange)(nil),         // 6: varve.store.v1.TimeRange
-	(*SeriesID)(nil),          // 7: varve.store.v1.SeriesID
-	(*ReadRequest)(nil),       // 8: varve.store.v1.ReadRequest
-	(*Summary)(nil),           // 9: varve.store.v1.Summary
-	(*ScanFrame)(nil),         // 10: varve.store.v1.ScanFrame
-	(*LabelsRequest)(nil),     // 11: varve.store.v1.LabelsRequest
-	(*LabelsFrame)(nil),       // 12: varve.store.v1.LabelsFrame
-	(*ExemplarsRequest)(nil),  // 13: varve.store.v1.ExemplarsRequest
-	(*Exemplar)(nil),          // 14: varve.store.v1.Exemplar
-	(*ExemplarSeries)(nil),    // 15: varve.store.v1.ExemplarSeries
-	(*ExemplarsResponse)(nil), // 16: varve.store.v1.ExemplarsResponse
-	(*MetadataRequest)(nil),   // 17: varve.store.v1.MetadataRequest
-	(*MetadataResponse)(nil),  // 18: varve.store.v1.MetadataResponse
-	(*MetricMetadata)(nil),    // 19: varve.store.v1.MetricMetadata
-	(*HeadStatsRequest)(nil),  // 20: varve.store.v1.HeadStatsRequest
-	(*HeadStatsResponse)(nil), // 21: varve.store.v1.HeadStatsResponse
-	(*HeadStats)(nil),         // 22: varve.store.v1.HeadStats
-	(*Distinct)(nil),          // 23: varve.store.v1.Distinct
-	(*VersionsRequest)(nil),   // 24: varve.store.v1.VersionsRequest
-	(*VersionsResponse)(nil),  // 25: varve.store.v1.VersionsResponse
-	nil,                       // 26: varve.store.v1.HeadStats.SeriesByMetricEntry
-	nil,                       // 27: varve.store.v1.HeadStats.SeriesByPairEntry
-	nil,                       // 28: varve.store.v1.HeadStats.BytesByLabelEntry
-	nil,                       // 29: varve.store.v1.HeadStats.ValuesByLabelEntry
-	nil,                       // 30: varve.store.v1.HeadStats.ActiveByMetricEntry
+	(*Bound)(nil),             // 3: varve.store.v1.Bound
+	(*Output)(nil),            // 4: varve.store.v1.Output
+	(*Digests)(nil),           // 5: varve.store.v1.Digests
+	(*Share)(nil),             // 6: varve.store.v1.Share
+	(*TimeRange)(nil),         // 7: varve.store.v1.TimeRange
+	(*SeriesID)(nil),          // 8: varve.store.v1.SeriesID
+	(*ReadRequest)(nil),       // 9: varve.store.v1.ReadRequest
+	(*Summary)(nil),           // 10: varve.store.v1.Summary
+	(*ScanFrame)(nil),         // 11: varve.store.v1.ScanFrame
+	(*LabelsRequest)(nil),     // 12: varve.store.v1.LabelsRequest
+	(*LabelsFrame)(nil),       // 13: varve.store.v1.LabelsFrame
+	(*ExemplarsRequest)(nil),  // 14: varve.store.v1.ExemplarsRequest
+	(*Exemplar)(nil),          // 15: varve.store.v1.Exemplar
+	(*ExemplarSeries)(nil),    // 16: varve.store.v1.ExemplarSeries
+	(*ExemplarsResponse)(nil), // 17: varve.store.v1.ExemplarsResponse
+	(*MetadataRequest)(nil),   // 18: varve.store.v1.MetadataRequest
+	(*MetadataResponse)(nil),  // 19: varve.store.v1.MetadataResponse
+	(*MetricMetadata)(nil),    // 20: varve.store.v1.MetricMetadata
+	(*HeadStatsRequest)(nil),  // 21: varve.store.v1.HeadStatsRequest
+	(*HeadStatsResponse)(nil), // 22: varve.store.v1.HeadStatsResponse
+	(*HeadStats)(nil),         // 23: varve.store.v1.HeadStats
+	(*Distinct)(nil),          // 24: varve.store.v1.Distinct
+	(*VersionsRequest)(nil),   // 25: varve.store.v1.VersionsRequest
+	(*VersionsResponse)(nil),  // 26: varve.store.v1.VersionsResponse
+	nil,                       // 27: varve.store.v1.HeadStats.SeriesByMetricEntry
+	nil,                       // 28: varve.store.v1.HeadStats.SeriesByPairEntry
+	nil,                       // 29: varve.store.v1.HeadStats.BytesByLabelEntry
+	nil,                       // 30: varve.store.v1.HeadStats.ValuesByLabelEntry
+	nil,                       // 31: varve.store.v1.HeadStats.ActiveByMetricEntry
 }
 var file_store_proto_depIdxs = []int32{
 	0,  // 0: varve.store.v1.LabelMatchers.matchers:type_name -> varve.store.v1.LabelMatcher
 	1,  // 1: varve.store.v1.ScanRequest.selectors:type_name -> varve.store.v1.LabelMatchers
-	6,  // 2: varve.store.v1.ScanRequest.probe:type_name -> varve.store.v1.TimeRange
-	3,  // 3: varve.store.v1.ScanRequest.output:type_name -> varve.store.v1.Output
-	2,  // 4: varve.store.v1.ReadRequest.scan:type_name -> varve.store.v1.ScanRequest
-	7,  // 5: varve.store.v1.ReadRequest.from:type_name -> varve.store.v1.SeriesID
-	7,  // 6: varve.store.v1.ReadRequest.to:type_name -> varve.store.v1.SeriesID
-	5,  // 7: varve.store.v1.ReadRequest.share:type_name -> varve.store.v1.Share
-	7,  // 8: varve.store.v1.Summary.quantiles:type_name -> varve.store.v1.SeriesID
-	6,  // 9: varve.store.v1.Summary.occupied:type_name -> varve.store.v1.TimeRange
-	4,  // 10: varve.store.v1.Summary.digests:type_name -> varve.store.v1.Digests
-	9,  // 11: varve.store.v1.ScanFrame.summary:type_name -> varve.store.v1.Summary
-	2,  // 12: varve.store.v1.LabelsRequest.scan:type_name -> varve.store.v1.ScanRequest
-	1,  // 13: varve.store.v1.ExemplarsRequest.selectors:type_name -> varve.store.v1.LabelMatchers
-	14, // 14: varve.store.v1.ExemplarSeries.exemplars:type_name -> varve.store.v1.Exemplar
-	15, // 15: varve.store.v1.ExemplarsResponse.series:type_name -> varve.store.v1.ExemplarSeries
-	19, // 16: varve.store.v1.MetadataResponse.metadata:type_name -> varve.store.v1.MetricMetadata
-	1,  // 17: varve.store.v1.HeadStatsRequest.selectors:type_name -> varve.store.v1.LabelMatchers
-	22, // 18: varve.store.v1.HeadStatsResponse.stats:type_name -> varve.store.v1.HeadStats
-	26, // 19: varve.store.v1.HeadStats.series_by_metric:type_name -> varve.store.v1.HeadStats.SeriesByMetricEntry
-	27, // 20: varve.store.v1.HeadStats.series_by_pair:type_name -> varve.store.v1.HeadStats.SeriesByPairEntry
-	28, // 21: varve.store.v1.HeadStats.bytes_by_label:type_name -> varve.store.v1.HeadStats.BytesByLabelEntry
-	29, // 22: varve.store.v1.HeadStats.values_by_label:type_name -> varve.store.v1.HeadStats.ValuesByLabelEntry
-	30, // 23: varve.store.v1.HeadStats.active_by_metric:type_name -> varve.store.v1.HeadStats.ActiveByMetricEntry
-	23, // 24: varve.store.v1.HeadStats.ValuesByLabelEntry.value:type_name -> varve.store.v1.Distinct
-	2,  // 25: varve.store.v1.Store.Lookup:input_type -> varve.store.v1.ScanRequest
-	8,  // 26: varve.store.v1.Store.Read:input_type -> varve.store.v1.ReadRequest
-	11, // 27: varve.store.v1.Store.Labels:input_type -> varve.store.v1.LabelsRequest
-	13, // 28: varve.store.v1.Store.Exemplars:input_type -> varve.store.v1.ExemplarsRequest
-	17, // 29: varve.store.v1.Store.Metadata:input_type -> varve.store.v1.MetadataRequest
-	20, // 30: varve.store.v1.Store.HeadStats:input_type -> varve.store.v1.HeadStatsRequest
-	24, // 31: varve.store.v1.Store.Versions:input_type -> varve.store.v1.VersionsRequest
-	10, // 32: varve.store.v1.Store.Lookup:output_type -> varve.store.v1.ScanFrame
-	10, // 33: varve.store.v1.Store.Read:output_type -> varve.store.v1.ScanFrame
-	12, // 34: varve.store.v1.Store.Labels:output_type -> varve.store.v1.LabelsFrame
-	16, // 35: varve.store.v1.Store.Exemplars:output_type -> varve.store.v1.ExemplarsResponse
-	18, // 36: varve.store.v1.Store.Metadata:output_type -> varve.store.v1.MetadataResponse
-	21, // 37: varve.store.v1.Store.HeadStats:output_type -> varve.store.v1.HeadStatsResponse
-	25, // 38: varve.store.v1.Store.Versions:output_type -> varve.store.v1.VersionsResponse
-	32, // [32:39] is the sub-list for method output_type
-	25, // [25:32] is the sub-list for method input_type
-	25, // [25:25] is the sub-list for extension type_name
-	25, // [25:25] is the sub-list for extension extendee
-	0,  // [0:25] is the sub-list for field type_name
+	7,  // 2: varve.store.v1.ScanRequest.probe:type_name -> varve.store.v1.TimeRange
+	4,  // 3: varve.store.v1.ScanRequest.output:type_name -> varve.store.v1.Output
+	3,  // 4: varve.store.v1.ScanRequest.bound:type_name -> varve.store.v1.Bound
+	2,  // 5: varve.store.v1.ReadRequest.scan:type_name -> varve.store.v1.ScanRequest
+	8,  // 6: varve.store.v1.ReadRequest.from:type_name -> varve.store.v1.SeriesID
+	8,  // 7: varve.store.v1.ReadRequest.to:type_name -> varve.store.v1.SeriesID
+	6,  // 8: varve.store.v1.ReadRequest.share:type_name -> varve.store.v1.Share
+	8,  // 9: varve.store.v1.Summary.quantiles:type_name -> varve.store.v1.SeriesID
+	7,  // 10: varve.store.v1.Summary.occupied:type_name -> varve.store.v1.TimeRange
+	5,  // 11: varve.store.v1.Summary.digests:type_name -> varve.store.v1.Digests
+	10, // 12: varve.store.v1.ScanFrame.summary:type_name -> varve.store.v1.Summary
+	2,  // 13: varve.store.v1.LabelsRequest.scan:type_name -> varve.store.v1.ScanRequest
+	1,  // 14: varve.store.v1.ExemplarsRequest.selectors:type_name -> varve.store.v1.LabelMatchers
+	15, // 15: varve.store.v1.ExemplarSeries.exemplars:type_name -> varve.store.v1.Exemplar
+	16, // 16: varve.store.v1.ExemplarsResponse.series:type_name -> varve.store.v1.ExemplarSeries
+	20, // 17: varve.store.v1.MetadataResponse.metadata:type_name -> varve.store.v1.MetricMetadata
+	1,  // 18: varve.store.v1.HeadStatsRequest.selectors:type_name -> varve.store.v1.LabelMatchers
+	23, // 19: varve.store.v1.HeadStatsResponse.stats:type_name -> varve.store.v1.HeadStats
+	27, // 20: varve.store.v1.HeadStats.series_by_metric:type_name -> varve.store.v1.HeadStats.SeriesByMetricEntry
+	28, // 21: varve.store.v1.HeadStats.series_by_pair:type_name -> varve.store.v1.HeadStats.SeriesByPairEntry
+	29, // 22: varve.store.v1.HeadStats.bytes_by_label:type_name -> varve.store.v1.HeadStats.BytesByLabelEntry
+	30, // 23: varve.store.v1.HeadStats.values_by_label:type_name -> varve.store.v1.HeadStats.ValuesByLabelEntry
+	31, // 24: varve.store.v1.HeadStats.active_by_metric:type_name -> varve.store.v1.HeadStats.ActiveByMetricEntry
+	24, // 25: varve.store.v1.HeadStats.ValuesByLabelEntry.value:type_name -> varve.store.v1.Distinct
+	2,  // 26: varve.store.v1.Store.Lookup:input_type -> varve.store.v1.ScanRequest
+	9,  // 27: varve.store.v1.Store.Read:input_type -> varve.store.v1.ReadRequest
+	12, // 28: varve.store.v1.Store.Labels:input_type -> varve.store.v1.LabelsRequest
+	14, // 29: varve.store.v1.Store.Exemplars:input_type -> varve.store.v1.ExemplarsRequest
+	18, // 30: varve.store.v1.Store.Metadata:input_type -> varve.store.v1.MetadataRequest
+	21, // 31: varve.store.v1.Store.HeadStats:input_type -> varve.store.v1.HeadStatsRequest
+	25, // 32: varve.store.v1.Store.Versions:input_type -> varve.store.v1.VersionsRequest
+	11, // 33: varve.store.v1.Store.Lookup:output_type -> varve.store.v1.ScanFrame
+	11, // 34: varve.store.v1.Store.Read:output_type -> varve.store.v1.ScanFrame
+	13, // 35: varve.store.v1.Store.Labels:output_type -> varve.store.v1.LabelsFrame
+	17, // 36: varve.store.v1.Store.Exemplars:output_type -> varve.store.v1.ExemplarsResponse
+	19, // 37: varve.store.v1.Store.Metadata:output_type -> varve.store.v1.MetadataResponse
+	22, // 38: varve.store.v1.Store.HeadStats:output_type -> varve.store.v1.HeadStatsResponse
+	26, // 39: varve.store.v1.Store.Versions:output_type -> varve.store.v1.VersionsResponse
+	33, // [33:40] is the sub-list for method output_type
+	26, // [26:33] is the sub-list for method input_type
+	26, // [26:26] is the sub-list for extension type_name
+	26, // [26:26] is the sub-list for extension extendee
+	0,  // [0:26] is the sub-list for field type_name
 }
 
 func init() { file_store_proto_init() }
@@ -2060,7 +2136,7 @@ func file_store_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_store_proto_rawDesc), len(file_store_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   31,
+			NumMessages:   32,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

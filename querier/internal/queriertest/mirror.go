@@ -20,6 +20,9 @@ import (
 	"github.com/varvedb/varve/pkg/series"
 )
 
+// BoundBytes is the local.DB.BoundBytes of an Ingester.
+const BoundBytes = 1 << 20
+
 // chunkRange is an ingester's default, in ms.
 const chunkRange = Hour / 4
 
@@ -65,7 +68,7 @@ func newMirror(dir string, db *tsdb.DB) (*mirror, error) {
 	if err := h.Checkpoint(ctx, math.MinInt64); err != nil {
 		return nil, errors.Join(err, h.Close())
 	}
-	m.DB = local.DB{Head: h, Cache: local.NewCache(64 << 20)}
+	m.DB = local.DB{Head: h, Cache: local.NewCache(64 << 20), BoundBytes: BoundBytes}
 	return m, nil
 }
 

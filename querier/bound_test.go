@@ -1,0 +1,76 @@
+package querier_test
+
+import (
+	"fmt"
+	"slices"
+	"testing"
+
+	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/util/annotations"
+	"github.com/stretchr/testify/require"
+
+	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/tenant"
+	"github.com/varvedb/varve/querier/internal/queriertest"
+)
+
+// The GPUs 0 and 1 have a flood of zeros at base+hour. Then each GPU reports a fault. An hour earlier, the GPU 0 has as
+// many series, which come and go within five minutes.
+func TestBoundSparesOtherSubjectsAndFaults(t *testing.T) {
+	t.Parallel()
+	const flood, gpus = 3 * queriertest.BoundBytes / source.QuotaSeriesBytes, 20
+	fill := func(app storage.AppenderV2) {
+		add := func(gpu, pod int, at int64, v float64) {
+			mustAppend(t, app, labelSet("__name__", "xid", "gpu", fmt.Sprint(gpu), "pod", fmt.Sprint(pod)), at, v)
+		}
+		for pod := range flood {
+			add(0, -1-pod, base+int64(pod)*hour/2/flood, 0)
+		}
+		for pod := range flood {
+			add(pod%2, pod, base+hour, 0)
+		}
+		for gpu := range gpus {
+			add(gpu, flood, base+hour, 79)
+			add(gpu, flood+1, base+hour, 0)
+		}
+		for pod := range flood { // The flood goes on.
+			add(pod%2, 2*flood+pod, base+hour, 0)
+		}
+	}
+	inHead, remote, inBucket := newServer(t, nil), newServer(t, remoteIngester(t, 0, nil)), newServer(t, nil)
+	queriertest.Fill(t, inHead.Ingester.DB, fill)
+	queriertest.Fill(t, remote.Ingester.DB, fill)
+	inBucket.Upload(fill)
+
+	for name, c := range map[string]struct {
+		s     *server
+		bytes int64
+	}{
+		"head": {inHead, 1 << 30}, "remote head": {remote, 1 << 30}, "bucket": {inBucket, queriertest.BoundBytes},
+	} {
+		t.Run(name, func(t *testing.T) {
+			count := func(expr string, at int64) (n int, isThinned bool) {
+				m, err := c.s.Querier.Evaluate(tenant.NewContext(t.Context(), testTenant), rules.Query{
+					Expr: expr, Steps: rules.At(at), Bound: &rules.Bound{Subjects: []string{"id", "gpu"}, Bytes: c.bytes},
+					OnAnnotations: func(annos annotations.Annotations) {
+						isThinned = slices.Contains(annos.AsErrors(), rules.ErrThinned)
+					},
+				})
+				require.NoError(t, err)
+				return len(m), isThinned
+			}
+			n, isThinned := count("xid", base+hour)
+			require.True(t, isThinned)
+			require.Less(t, n, flood/2)
+			n, _ = count("xid == 79", base+hour)
+			require.Equal(t, gpus, n)
+			n, _ = count("count by (gpu) (xid) == 2", base+hour)
+			require.Equal(t, gpus-2, n)
+
+			n, isThinned = count("xid", base+20*minute)
+			require.False(t, isThinned)
+			require.InDelta(t, flood/6, n, 1)
+		})
+	}
+}
