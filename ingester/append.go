@@ -334,7 +334,8 @@ func (a *batchAppender) storeSample(s *head.Sample) (stored bool, _ error) {
 		var refused *refusal
 		a.series, refused = a.head.limiter.create(&a.app, ls, s)
 		if refused != nil {
-			return a.refuseUnlessResent(ls, s, refused)
+			a.refuse(refused)
+			return false, nil
 		}
 	}
 

@@ -22,19 +22,6 @@ func (a *batchAppender) rejectOrFail(s *head.Sample, err error) error {
 	return series.Errorf(series.KindOf(err), "append %s at %s: %w", a.labels(), series.FormatTime(s.T), err)
 }
 
-// refuseUnlessResent handles a sample whose series the limiter has refused. The series may have been evicted since an
-// earlier attempt stored the sample, and a resend needs no room in the head.
-func (a *batchAppender) refuseUnlessResent(ls series.LabelBytes, s *head.Sample, r *refusal) (stored bool, _ error) {
-	stored, err := a.app.InBlocks(ls, s)
-	if err != nil {
-		return false, a.rejectOrFail(s, err)
-	}
-	if !stored {
-		a.refuse(r)
-	}
-	return stored, nil
-}
-
 // refuse passes the limiter's admission verdict on the current sample to the sender.
 func (a *batchAppender) refuse(r *refusal) {
 	var reason series.Reason
