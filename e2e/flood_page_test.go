@@ -41,8 +41,8 @@ var floodGPUMetrics = []string{
 	"DCGM_FI_DEV_XID_ERRORS",
 }
 
-// A store with 512 MiB and default flags gets a flood that the model cannot read whole. Then the GPU 9 falls off the bus,
-// which dcgm-exporter reports in a new series.
+// A store with 512 MiB and default flags gets a flood that the model cannot read whole. Then the GPU 9 falls off
+// the bus, which dcgm-exporter reports in a new series.
 func TestXIDPagesDuringFlood(t *testing.T) {
 	skipIfShort(t)
 	t.Parallel()
