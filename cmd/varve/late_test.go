@@ -64,9 +64,12 @@ func runAhead(t *testing.T, tenant, expr string) (s *simulation, silence time.Ti
 		step := now.Add(-time.Minute).Truncate(time.Minute).UnixMilli()
 		id := groups.ID(tenant, "f.yml", "c:rate")
 		require.EventuallyWithT(t, func(c *assert.CollectT) {
-			evaluated, err := live.EvaluatedRange(t.Context(), s.server.bucket, id)
+			evaluated, err := live.EvaluatedRanges(t.Context(), s.server.bucket, id)
 			assert.NoError(c, err)
-			assert.Greater(c, evaluated.To, step)
+			assert.NotEmpty(c, evaluated)
+			for _, tr := range evaluated {
+				assert.Greater(c, tr.To, step)
+			}
 		}, time.Minute, 20*time.Millisecond)
 	}
 	send(start.Add(-10*time.Minute), start)
