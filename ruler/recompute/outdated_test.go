@@ -154,7 +154,7 @@ func TestOnlyStepsOfTheCurrentRulesAreNamed(t *testing.T) {
 			w.Send(`c{job="a"}`, -5, 9, counter)
 			m := w.Run("r1")
 			w.Until(14.5)
-			w.Write("a", punctual(w, 14, 60))
+			require.Zero(t, w.Write("a", punctual(w, 14, 60)).Total())
 			w.Until(20.5)
 			w.SetRules(c.edited...)
 			w.Until(25.5)
@@ -210,7 +210,7 @@ func TestCheckThatRunsOutOfMemoryLeavesANoteAndSparesFills(t *testing.T) {
 			}
 		})
 		w.SetRules(rateRule)
-		w.Write("a", punctual(w, -5, 60))
+		require.Zero(t, w.Write("a", punctual(w, -5, 60)).Total())
 		m := w.Run("r1")
 		w.Until(14.5)
 		w.Send(`c{job="b"}`, 3, 4, counter)
