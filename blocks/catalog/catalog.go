@@ -420,7 +420,10 @@ func (c *Catalog) lastSeen(tenant string) (*Version, error) {
 	}
 	path := filepath.Join(c.Dir, tenant+".json")
 	exists, err := disk.ReadJSON(path, v)
-	if exists && err == nil {
+	if !exists {
+		return v, nil
+	}
+	if err == nil {
 		err = v.validate(tenant)
 	}
 	if err != nil {

@@ -90,11 +90,11 @@ func (f *chunkFile) isDamaged(p page) bool {
 
 // guardRead returns the result of verify, which reads a memory-mapped file, or false if that faults.
 func guardRead(verify func() bool) (intact bool) {
-	err := disk.ReadMapped(func() error {
+	_ = disk.ReadMapped(func() error { // A fault leaves intact false.
 		intact = verify()
 		return nil
 	})
-	return intact && err == nil
+	return intact
 }
 
 type pageData []byte
@@ -152,7 +152,8 @@ func (h *Head) readChunks(f *chunkFile, s *Series) (chunkList, error) {
 func (h *Head) copyChunks(f *chunkFile, p page, s *Series) (list chunkList, _ error) {
 	err := disk.ReadMapped(func() error {
 		frame := f.data[p.offset:]
-		list = slices.Clone(pageData(frame[frameHeaderSize:frameSize(frame)]).chunksOf(s.id))
+		content := pageData(frame[frameHeaderSize:frameSize(frame)])
+		list = slices.Clone(content.chunksOf(s.id))
 		return nil
 	})
 	if err != nil {
