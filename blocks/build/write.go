@@ -27,7 +27,7 @@ import (
 type Input struct {
 	From, To int64 // Half-open time range in Unix milliseconds.
 	// TSDBBlocks and Blocks supply the samples. For deduplication they must also cover the margin given by
-	// dedup.ReadRange. If values conflict at a timestamp, the one that the most original TSDB blocks agree on wins.
+	// dedup.ReadRange. Of conflicting values, the one that was acknowledged first stays; see package replicas.
 	TSDBBlocks []tsdb.BlockReader
 	Blocks     []Block
 	// Omit, if set, selects series of TSDBBlocks to leave out.
