@@ -60,7 +60,7 @@ func newReplicatedEnv(t *testing.T, b *bucket.Client) *testEnv {
 	env := &testEnv{t: t, bucket: b, want: map[string]string{}}
 	for rangeIdx := range numRanges {
 		for replica := range 3 {
-			buildtest.UploadReplica(t, b, tenant, blocktest.Write(t, func(app storage.AppenderV2) {
+			buildtest.Upload(t, b, tenant, blocktest.Write(t, func(app storage.AppenderV2) {
 				for i := range 6 {
 					isHistogram := i == 5
 					ls := labels.FromStrings("__name__", "x", "gpu", fmt.Sprint(i))
@@ -299,19 +299,19 @@ func TestResentValuesDoNotChangeADay(t *testing.T) {
 	ls := labels.FromStrings("__name__", "x")
 	first := testDay.UnixMilli()
 	last := testDay.Add(20 * time.Hour).UnixMilli()
-	upload := func(v float64, times ...int64) {
-		buildtest.Upload(t, env.bucket, tenant, blocktest.Write(t, func(app storage.AppenderV2) {
-			for _, ts := range times {
-				_, err := app.Append(0, ls, 0, ts, v, nil, nil, storage.AppendV2Options{})
-				require.NoError(t, err)
-				env.want[fmt.Sprint(ls, ts)] = "7"
-			}
-		}))
+	upload := func(factor int, v float64, times ...int64) {
+		for range factor {
+			env.uploadAt(time.Time{}, factor, func(app storage.AppenderV2) {
+				for _, ts := range times {
+					_, err := app.Append(0, ls, 0, ts, v, nil, nil, storage.AppendV2Options{})
+					require.NoError(t, err)
+					env.want[fmt.Sprint(ls, ts)] = "7"
+				}
+			})
+		}
 	}
-	upload(7, first, last)
-	for range 3 {
-		upload(0, first)
-	}
+	upload(1, 7, first, last)
+	upload(3, 0, first)
 	env.requireSamples()
 	env.compactAt(env.newCompactor(afterWait), afterWait)
 	require.Len(t, env.liveBlocks(), 1)

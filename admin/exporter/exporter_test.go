@@ -281,7 +281,7 @@ func TestExportWarnsOfReplicaTie(t *testing.T) {
 			f := newFixture(t)
 			ls := labels.FromStrings("__name__", "disputed")
 			for _, v := range c.values {
-				buildtest.UploadReplica(t, f.bucket, testTenant, blocktest.Write(t, func(app storage.AppenderV2) {
+				buildtest.Upload(t, f.bucket, testTenant, blocktest.Write(t, func(app storage.AppenderV2) {
 					_, err := app.Append(0, ls, 0, testDay.UnixMilli(), v, nil, nil, storage.AppendV2Options{})
 					require.NoError(t, err)
 				}))

@@ -20,13 +20,13 @@ import (
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 )
 
-// Upload uploads the TSDB block in dir as an ingester would, without deduplicating it, and returns its ULID.
+// Upload uploads the TSDB block in dir as one of three ingesters would, without deduplicating it, and returns its ULID.
 func Upload(t testing.TB, bkt objstore.Bucket, tenant, dir string, replicaLabels ...string) ulid.ULID {
 	t.Helper()
 	b, err := tsdb.OpenBlock(nil, dir, nil, nil)
 	require.NoError(t, err)
 	defer b.Close()
-	shipper := build.Shipper{Ranges: block.Ranges(2 * time.Hour.Milliseconds()), KeepReplicaLabels: replicaLabels}
+	shipper := build.Shipper{Ranges: block.UTCDays, KeepReplicaLabels: replicaLabels, ReplicationFactor: 3}
 	written, err := shipper.Upload(context.Background(), catalog.New(bkt), tenant, t.TempDir(), b)
 	require.NoError(t, err)
 	samples := int64(0)

@@ -132,7 +132,7 @@ func (s *Server) Upload(f func(storage.AppenderV2)) string {
 // UploadDir uploads a TSDB block to the bucket as an ingester would, and syncs the bucket store.
 func (s *Server) UploadDir(dir string) {
 	s.T.Helper()
-	buildtest.UploadReplica(s.T, s.Bucket, Tenant, dir, querier.DefaultConfig().ReplicaLabels...)
+	buildtest.Upload(s.T, s.Bucket, Tenant, dir, querier.DefaultConfig().ReplicaLabels...)
 	require.NoError(s.T, s.Store.Sync(context.Background(), Tenant))
 }
 
