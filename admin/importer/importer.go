@@ -71,36 +71,11 @@ type Config struct {
 
 // Run imports the days that the tenant does not have yet. It skips corrupt TSDB blocks, the days that a server cannot
 // read and the series that retention rules out, and returns an error for them after importing the rest.
-func Run(ctx context.Context, cfg Config) (err error) {
-	if err := tenant.Validate(cfg.Tenant); err != nil {
-		return err
-	}
-	im := &importer{Config: cfg, sourceBlocks: map[ulid.ULID]*sourceBlock{}, finishedDays: map[dayKey]bool{}}
-	im.Catalog = cmp.Or(im.Catalog, catalog.New(im.Bucket))
-	v, err := im.Catalog.Read(ctx, im.Tenant)
+func Run(ctx context.Context, cfg Config) error {
+	im, err := newImporter(ctx, cfg)
 	if err != nil {
 		return err
 	}
-	if err := v.CheckOpen(im.Tenant); err != nil {
-		return err
-	}
-
-	for _, op := range v.Deletions() {
-		if op.State != block.TombstoneCanceled {
-			im.tombstones = append(im.tombstones, op.Tombstones...)
-		}
-	}
-	if im.active, err = v.Tombstones(); err != nil {
-		return err
-	}
-	// Aggregates cannot be deduplicated later, so do not rely on the flags of the import alone.
-	im.ReplicaLabels = source.Union(slices.Sorted(slices.Values(im.ReplicaLabels)), v.ReplicaLabels())
-	if len(im.Retention) == 0 {
-		if im.Retention, err = retention.Parse(v.Retention()); err != nil {
-			return fmt.Errorf("read recorded retention rules: %w", err)
-		}
-	}
-
 	if err := im.replan(ctx); err != nil {
 		return err
 	}
@@ -126,25 +101,55 @@ func Run(ctx context.Context, cfg Config) (err error) {
 	if err := im.Bucket.CheckCommits(ctx); err != nil {
 		return err
 	}
+	return im.importAndReport(ctx)
+}
 
+// newImporter completes cfg with what the tenant's catalog has recorded. It fails if the tenant cannot take an import.
+func newImporter(ctx context.Context, cfg Config) (*importer, error) {
+	if err := tenant.Validate(cfg.Tenant); err != nil {
+		return nil, err
+	}
+	im := &importer{Config: cfg, sourceBlocks: map[ulid.ULID]*sourceBlock{}, finishedDays: map[dayKey]bool{}}
+	im.Catalog = cmp.Or(im.Catalog, catalog.New(im.Bucket))
+	v, err := im.Catalog.Read(ctx, im.Tenant)
+	if err != nil {
+		return nil, err
+	}
+	if err := v.CheckOpen(im.Tenant); err != nil {
+		return nil, err
+	}
+
+	for _, op := range v.Deletions() {
+		if op.State != block.TombstoneCanceled {
+			im.tombstones = append(im.tombstones, op.Tombstones...)
+		}
+	}
+	if im.active, err = v.Tombstones(); err != nil {
+		return nil, err
+	}
+	// Aggregates cannot be deduplicated later, so do not rely on the flags of the import alone.
+	im.ReplicaLabels = source.Union(slices.Sorted(slices.Values(im.ReplicaLabels)), v.ReplicaLabels())
+	if len(im.Retention) == 0 {
+		if im.Retention, err = retention.Parse(v.Retention()); err != nil {
+			return nil, fmt.Errorf("read recorded retention rules: %w", err)
+		}
+	}
+	return im, nil
+}
+
+// importAndReport executes the plan in a temporary directory, and prints the outcome.
+func (im *importer) importAndReport(ctx context.Context) (err error) {
 	workDir, cleanup, err := disk.Scratch(filepath.Join(im.Dir, im.Tenant))
 	if err != nil {
 		return fmt.Errorf("%w; is another import into tenant %s running?", err, im.Tenant)
 	}
 	defer func() { err = errors.Join(err, cleanup()) }()
 	im.workDir = workDir
-	for { // Reduce concurrency until the import fits on disk.
-		err := checkDiskSpace(im.workDir, im.peakDiskUsage())
-		if err == nil {
-			break
-		}
-		im.Concurrency--
-		if im.Concurrency == 0 {
-			return err
-		}
+	if err := im.fitOnDisk(); err != nil {
+		return err
 	}
 
-	im.progress = cliutil.NewProgress(cfg.Progress, cfg.Now)
+	im.progress = cliutil.NewProgress(im.Progress, im.Now)
 	err = disk.Guard(ctx, workDir, disk.DefaultReserve, im.importAll)
 	im.progress.End()
 	im.printSummary()
@@ -156,6 +161,20 @@ func Run(ctx context.Context, cfg Config) (err error) {
 		return errors.Join(im.reportPull(), fmt.Errorf("%w; run the same command again to resume", err))
 	}
 	return errors.Join(im.corruptionError(), im.reportRetention(), im.reportDownsampled(), im.reportPull())
+}
+
+// fitOnDisk reduces the concurrency until the import fits in im.workDir. It fails if even one day does not.
+func (im *importer) fitOnDisk() error {
+	for {
+		err := checkDiskSpace(im.workDir, im.peakDiskUsage())
+		if err == nil {
+			return nil
+		}
+		im.Concurrency--
+		if im.Concurrency == 0 {
+			return err
+		}
+	}
 }
 
 type importer struct {
