@@ -13,7 +13,8 @@ import (
 // scanBound applies a rules.Bound to the series of one scan. Ingesters have thinned theirs already, but the bucket
 // streams all that it has. It is safe for concurrent use.
 type scanBound struct {
-	thinned atomic.Bool
+	byIngesters bool        // An ingester has left out series.
+	byQuota     atomic.Bool // The same for thin.
 
 	mu    sync.Mutex // Guards the fields below.
 	quota *source.Quota
@@ -26,10 +27,15 @@ func newScanBound(bound *rules.Bound, selected source.Summary) *scanBound {
 	if bound == nil || (int64(selected.Series)*source.QuotaSeriesBytes <= bound.Bytes && !selected.Truncated) {
 		return nil
 	}
-	b := &scanBound{quota: source.NewQuota(bound.Subjects, bound.Bytes), admitted: map[encoding.ID]bool{}}
-	b.thinned.Store(selected.Truncated)
-	return b
+	return &scanBound{
+		byIngesters: selected.Truncated,
+		quota:       source.NewQuota(bound.Subjects, bound.Bytes),
+		admitted:    map[encoding.ID]bool{},
+	}
 }
+
+// isThinned reports whether series have been left out so far.
+func (b *scanBound) isThinned() bool { return b.byIngesters || b.byQuota.Load() }
 
 // thin omits the series that the quota does not admit. Their labels are not loaded, so only their number counts.
 func (b *scanBound) thin(next stream.Iterator) stream.Iterator {
@@ -39,7 +45,7 @@ func (b *scanBound) thin(next stream.Iterator) stream.Iterator {
 			if s == nil || b.admit(s) {
 				return s, err
 			}
-			b.thinned.Store(true)
+			b.byQuota.Store(true)
 		}
 	}
 }

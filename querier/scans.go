@@ -319,6 +319,15 @@ func mostCompact(ranges []scan.Range) string {
 	return "recent"
 }
 
+// Split leaves a scan whole if an ingester has thinned it. A remote ingester selects again for each part, each time
+// with a full quota. Their sum would overflow the scanBound, which cannot tell the oldest series from the flood.
+func (l *leaf) Split(n int) []encoding.ID {
+	if l.bound != nil && l.bound.byIngesters {
+		return nil
+	}
+	return l.Reader.Split(n)
+}
+
 func (l *leaf) Read(ctx context.Context, from, to *encoding.ID, keep func(*stream.Labels) bool) stream.Iterator {
 	if l.stats != nil {
 		ctx = budget.NewContext(querystats.WithStats(ctx, l.stats), l.memory)
@@ -344,7 +353,7 @@ func (l *leaf) Err() error {
 
 func (l *leaf) Annotations() annotations.Annotations {
 	annos := l.Reader.Annotations()
-	if l.bound != nil && l.bound.thinned.Load() {
+	if l.bound != nil && l.bound.isThinned() {
 		annos.Add(rules.ErrThinned)
 	}
 	return annos.Merge(l.annos)
