@@ -96,6 +96,10 @@ func TestPrintedBackfillMendsARuleThatRanAhead(t *testing.T) {
 	require.NoError(t, err)
 	require.Contains(t, out, "No recording rule")
 
+	out, err = s.client("rules", "--tenant=typo")
+	require.NoError(t, err)
+	require.Contains(t, out, "This tenant has no recording rules")
+
 	_, err = s.client("rules", "backfill", "--start=-1d", "--rule=typo")
 	require.ErrorContains(t, err, `records "typo"`)
 }
@@ -141,4 +145,24 @@ func TestHintOfBillingCloseCanBePasted(t *testing.T) {
 	env := cli.Env{Ctx: t.Context(), Stdout: &out, Stderr: io.Discard, Now: time.Now}
 	require.NoError(t, run(env, append([]string{"billing", "close", "2026-11"}, flags...)))
 	require.Equal(t, append([]string{"capacity", "--all", "--range=2026-11"}, flags...), pasted(t, out.String()))
+}
+
+func TestExpiredInputsCauseNoNotice(t *testing.T) {
+	t.Parallel()
+	s, silence := runAhead(t, modelTenant, `irate(c[9m]) unless on () other{job="read"}`)
+	s.rules = []modelRule{{selector("c"), day, 1000 * day}}
+	s.restartAt(s.now.Add(50 * time.Hour))
+	s.settle()
+	s.flush()
+	s.compactFully()
+	s.requireValues("2", "c:rate", silence)
+	before, err := s.client("rules") // The rule's first step may have run ahead of the first samples.
+	require.NoError(t, err)
+
+	s.mustSend(silence, silence.Add(time.Minute), 1, "__name__", "other", "job", "unread")
+	s.settle()
+	after, err := s.client("rules")
+	require.NoError(t, err)
+	withoutURL := regexp.MustCompile(`--url=\S+`)
+	require.Equal(t, withoutURL.ReplaceAllString(before, ""), withoutURL.ReplaceAllString(after, ""))
 }

@@ -63,7 +63,9 @@ func stream(w http.ResponseWriter) (send func(Event), finish func(error) error) 
 // replayRequest is a request for a backtest or a backfill. Its body is a rule file.
 type replayRequest struct {
 	groups     []*rules.Group
-	start, end int64 // The parameters of those names, in Unix milliseconds.
+	start, end int64 // The parameters of those names, in Unix milliseconds, cut off at the present.
+	// asked is their range as it was given. Its end is exclusive, so that midnight does not include the next day.
+	asked block.TimeRange
 	// model is the tenant's GPU model, with the file's groups that extend it. It is nil unless the file has such
 	// groups or the request has the parameter gpu=true.
 	model *gpu.Spec
@@ -90,6 +92,7 @@ func (h *handler) parseReplay(req *http.Request, tenant string, body []byte) (p 
 	if p.end, err = parseTimeParam(params, "end"); err != nil {
 		return p, err
 	}
+	p.asked = block.TimeRange{From: p.start, To: max(p.end, p.start+1)}
 	p.end = min(p.end, h.Host.Now().UnixMilli())
 	if p.start > p.end {
 		return p, host.Invalid("start must be before end, and in the past")
@@ -204,7 +207,7 @@ func (h *handler) loadedRules(ctx context.Context, tenant string, metrics []stri
 	return current.Recording(metrics...), nil
 }
 
-// serveBackfill computes recording rules over the days that overlap the time range.
+// serveBackfill computes recording rules over the past, one day at a time.
 func (h *handler) serveBackfill(w http.ResponseWriter, req *http.Request, tenant string) error {
 	body, err := io.ReadAll(req.Body)
 	if err != nil {
@@ -244,11 +247,10 @@ func (h *handler) serveBackfill(w http.ResponseWriter, req *http.Request, tenant
 		return err
 	}
 
-	// Here the end is exclusive, so that a range that ends at midnight does not include the next day.
 	days := h.Recomputer.Days(block.TimeRange{From: p.start, To: max(p.end, p.start+1)})
 	send, finish := stream(w)
 	for _, b := range backfills {
-		list, err := b.ListSeries(req.Context(), days)
+		list, err := b.ListSeries(req.Context(), b.Range(p.asked))
 		if err != nil {
 			return finish(err)
 		}
@@ -261,7 +263,7 @@ func (h *handler) serveBackfill(w http.ResponseWriter, req *http.Request, tenant
 	for i, day := range days {
 		res := recompute.DayResult{Day: time.UnixMilli(day.From).UTC(), Outcome: recompute.Unchanged}
 		for _, b := range backfills {
-			if err := b.Day(req.Context(), day, &res); err != nil {
+			if err := b.Day(req.Context(), day.Intersect(b.Range(p.asked)), &res); err != nil {
 				return finish(fmt.Errorf("backfill %s: %w", res.Day.Format(time.DateOnly), err))
 			}
 		}

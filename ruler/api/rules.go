@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"time"
 
 	"github.com/prometheus/prometheus/model/labels"
 
@@ -95,13 +96,13 @@ func (h *handler) gapsAndNotes(ctx context.Context, tenant string) ([]late.Gap, 
 	return gaps, notes, cmp.Or(gapsErr, notesErr)
 }
 
-// recordedBy returns the metrics that some groups record.
-func recordedBy(list []*live.Status) map[string]bool {
-	metrics := map[string]bool{}
+// recordedBy returns the metrics that some groups record, each with the longest interval of its groups.
+func recordedBy(list []*live.Status) map[string]time.Duration {
+	metrics := map[string]time.Duration{}
 	for _, g := range list {
 		for _, r := range g.Rules {
 			if r.Type == "recording" {
-				metrics[r.Name] = true
+				metrics[r.Name] = max(metrics[r.Name], time.Duration(g.Interval*float64(time.Second)))
 			}
 		}
 	}

@@ -251,8 +251,18 @@ func (b *Backfill) computeRules(ctx context.Context, p *Part, made *Results) (re
 				hasResults[r] = true
 			}
 		},
-		// When replacing, any failure ends the replay, because nothing would take the place of the old results.
-		OnError: func(_ *rules.Rule, _ rules.Steps, err error) error { return err },
+		// When replacing, a failure ends the replay, because nothing would take the place of the old results.
+		OnError: func(r *rules.Rule, steps rules.Steps, err error) error {
+			if !b.isLoaded {
+				return err
+			}
+			// A loaded rule may have failed in the same way live, which must not keep its other steps from being mended.
+			old, readErr := LastSamples(ctx, b.host.QueryInTurn, r.Output, block.Inclusive(steps.Start, steps.End))
+			if len(old) > 0 {
+				return err
+			}
+			return readErr
+		},
 	}
 	if b.mode == Adding {
 		replay.Preserve = true

@@ -39,20 +39,13 @@ func (w *worker) check(ctx context.Context, j *job) error {
 	defer release()
 	ctx, cancel := context.WithTimeout(ctx, fillTimeout)
 	defer cancel()
-	// After a deletion, the stored results may be the better ones, and a backfill would erase them.
-	flows := w.ofRules(w.tenant, Replacing, j.rules.Recording(g.Check)).flows
-	damages, err := w.damages(ctx, w.tenant, flows, func(t int64) int64 { return reach(j.group.Rules, t) }, "", tr)
+	tr, isIntact, err := w.firstStretch(ctx, j, tr)
 	if err != nil {
 		return err
 	}
-	for _, d := range damages {
-		if d.From <= tr.From && tr.From < d.To {
-			j.next = min(d.To, j.To)
-			return nil
-		}
-		if tr.From < d.From {
-			tr.To = min(tr.To, d.From)
-		}
+	if !isIntact { // The stored results may be the better ones, and a backfill would erase them.
+		j.next = min(tr.To, j.To)
+		return nil
 	}
 
 	quarantined, err := w.guard.RunReplay(ctx, quarantine.Check, g.Group, j.version, func(ctx context.Context) error {
@@ -78,6 +71,29 @@ func (w *worker) check(ctx context.Context, j *job) error {
 		j.next = tr.To
 	}
 	return err
+}
+
+// firstStretch returns a range that begins with tr, and whether the check's inputs and results are intact throughout
+// it. If not, a deletion or retention has removed some of them.
+func (w *worker) firstStretch(
+	ctx context.Context, j *job, tr block.TimeRange,
+) (_ block.TimeRange, isIntact bool, _ error) {
+	b := w.ofRules(w.tenant, Replacing, j.rules.Recording(j.gaps[0].Check))
+	damages, err := w.damages(ctx, w.tenant, b.flows, func(t int64) int64 { return reach(j.group.Rules, t) }, "", tr)
+	if err != nil {
+		return tr, false, err
+	}
+	for _, d := range damages {
+		if d.From <= tr.From && tr.From < d.To {
+			return block.TimeRange{From: tr.From, To: d.To}, false, nil
+		}
+		if tr.From < d.From {
+			tr.To = min(tr.To, d.From)
+		}
+	}
+	tr = b.firstDayOf(tr) // Samples expire by the day.
+	_, reason, err := b.inspect(ctx, tr)
+	return tr, reason.IsZero(), err
 }
 
 // evaluatedAsNow returns the range in which a metric has been recorded live by exactly the rules that record it now.
@@ -124,10 +140,14 @@ func (w *worker) compare(
 	}
 	// Other rules may record series that look like those of r, so they are evaluated too.
 	fresh := digests{}
+	var failed []rules.Steps // A backfill has nothing to put there.
 	replay := rules.Replay{
 		Groups: j.rules.Recording(r.Name), MinTime: tr.From, MaxTime: tr.MaxTime(),
 		Query: w.host.QueryBehindModel, MaxBytes: w.host.MaxResultBytes(), ReplicaLabels: w.host.ReplicaLabels(w.tenant),
-		OnError: func(*rules.Rule, rules.Steps, error) error { return nil }, // Such a step has no results live either.
+		OnError: func(_ *rules.Rule, steps rules.Steps, _ error) error {
+			failed = append(failed, steps)
+			return nil
+		},
 		Append: func(_ context.Context, m promql.Matrix) error {
 			fresh.add(m, r.Output)
 			return nil
@@ -145,7 +165,8 @@ func (w *worker) compare(
 	stored.add(m, r.Output)
 
 	for t := steps.Start; t <= steps.End; t += steps.Interval {
-		if fresh[t] != stored[t] {
+		hasFailed := func(s rules.Steps) bool { return s.Start <= t && t <= s.End }
+		if fresh[t] != stored[t] && !slices.ContainsFunc(failed, hasFailed) {
 			differing = block.Inclusive(cmp.Or(differing.From, t), t)
 		}
 	}

@@ -54,15 +54,21 @@ func (rs Rules) outdatedFrom(first *rules.Rule, tr block.TimeRange) (notes []Not
 	own := rs.own()
 	ends := map[*rules.Rule]int64{first: tr.MaxTime()}
 	visits := map[*rules.Rule]int{}
-	const maxVisits = 8 // A rule is visited again for a later end. In a cycle, there would always be one.
+	// A rule is visited again for a later end. In a cycle there would always be one, so its results stay outdated.
+	const maxVisits = 8
+	never := time.UnixMilli(tr.To).AddDate(100, 0, 0).UnixMilli()
 	for queue := []*rules.Rule{first}; len(queue) > 0; queue = queue[1:] {
 		r := queue[0]
 		for _, g := range own {
 			for _, reader := range g.Rules {
-				if reader.Alerting || !reader.Reads(r) || visits[reader] == maxVisits {
+				if reader.Alerting || !reader.Reads(r) {
 					continue
 				}
-				if end := ends[r] + reader.Reach(ends[r]).Milliseconds(); end > ends[reader] {
+				end := min(ends[r]+reader.Reach(ends[r]).Milliseconds(), never)
+				if end > ends[reader] && visits[reader] >= maxVisits {
+					end = never
+				}
+				if end > ends[reader] {
 					ends[reader] = end
 					visits[reader]++
 					queue = append(queue, reader)
@@ -111,34 +117,38 @@ type Outdated struct {
 	Command string `json:"command"`
 }
 
-// ListOutdated converts the notes about the metrics that are still recorded. Those that overlap become one entry, so
-// that its command computes each rule after those that it reads.
-func ListOutdated(tenant string, notes []Note, recorded map[string]bool, now time.Time) (list []Outdated) {
-	notes = slices.DeleteFunc(slices.Clone(notes), func(n Note) bool { return !recorded[n.Rule] })
+// ListOutdated converts the notes about the metrics that are still recorded, which are those that have intervals. Notes
+// that overlap become one entry, so that its command computes each rule after those that it reads.
+func ListOutdated(tenant string, notes []Note, intervals map[string]time.Duration, now time.Time) (list []Outdated) {
+	notes = slices.DeleteFunc(slices.Clone(notes), func(n Note) bool { return intervals[n.Rule] == 0 })
 	slices.SortFunc(notes, func(a, b Note) int { return cmp.Compare(a.MinTime, b.MinTime) })
 	for len(notes) > 0 {
 		mint, maxt := notes[0].MinTime, notes[0].MaxTime
 		var metrics []string
+		var interval time.Duration
 		for ; len(notes) > 0 && notes[0].MinTime <= maxt; notes = notes[1:] {
 			metrics = append(metrics, notes[0].Rule)
 			maxt = max(maxt, notes[0].MaxTime)
+			interval = max(interval, intervals[notes[0].Rule])
 		}
-		list = append(list, newOutdated(tenant, union(metrics, nil), mint, min(maxt, now.UnixMilli())))
+		// The backfill includes the next step, which has the stale markers of the series that end with the range.
+		until := min(maxt+(interval+time.Second).Milliseconds(), block.UTCDays.Day(now.UnixMilli()).To)
+		list = append(list, newOutdated(tenant, union(metrics, nil), mint, min(maxt, now.UnixMilli()), until))
 	}
 	return list
 }
 
-func newOutdated(tenant string, metrics []string, mint, maxt int64) Outdated {
+func newOutdated(tenant string, metrics []string, mint, maxt, until int64) Outdated {
 	words := []string{"varve", "rules", "backfill", "--replace"}
 	for _, name := range metrics {
 		words = append(words, "--rule="+name)
 	}
-	lastDay := block.UTCDays.Day(maxt)
-	words = append(words, "--start="+cliutil.Day(mint), "--end="+cliutil.Day(lastDay.To), "--tenant="+tenant)
+	format := func(t int64) string { return time.UnixMilli(t).UTC().Format(time.RFC3339) }
+	words = append(words, "--start="+format(mint), "--end="+format(until), "--tenant="+tenant)
 	return Outdated{
 		Rules: metrics, Start: time.UnixMilli(mint).UTC(), End: time.UnixMilli(maxt).UTC(),
 		Summary: fmt.Sprintf("From %s to %s UTC, %s ran ahead of some inputs. On a server with --web.enable-admin-api, "+
-			"this replaces the results of those whole days, and any other series with the same names and static labels:",
+			"this replaces those results, and the samples of any other series with the same names and static labels:",
 			cliutil.Time(mint), cliutil.Time(maxt), strings.Join(metrics, ", ")),
 		Command: cliutil.Command(words...),
 	}

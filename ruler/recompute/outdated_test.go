@@ -4,7 +4,9 @@ import (
 	"context"
 	"fmt"
 	"net/http"
+	"net/url"
 	"regexp"
+	"strconv"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -70,6 +72,70 @@ func TestRuleThatRanAheadIsNamedUntilItsBackfill(t *testing.T) {
 		w.Until(40.5)
 		require.Empty(t, outdated(m))
 		w.RequireEmptyQueue()
+	})
+}
+
+// runPrinted sends the request that the command of the only notice stands for.
+func runPrinted(t *testing.T, m *rulertest.Member) {
+	t.Helper()
+	list := m.Get("a", "rules").Data.Outdated
+	require.Len(t, list, 1)
+	params := url.Values{"replace": {"true"}, "rule": list[0].Rules}
+	for _, flag := range regexp.MustCompile(`--(start|end)=(\S+)`).FindAllStringSubmatch(list[0].Command, -1) {
+		at, err := time.Parse(time.RFC3339, flag[2])
+		require.NoError(t, err)
+		params.Set(flag[1], strconv.FormatInt(at.Unix(), 10))
+	}
+	rec := m.Request("a", http.MethodPost, "/api/v1/rules/backfill?"+params.Encode(), "")
+	require.Contains(t, rec.Body.String(), `"done":true`)
+	require.Empty(t, outdated(m))
+}
+
+func TestPrintedBackfillChangesOnlyTheOutdatedSteps(t *testing.T) {
+	const before, after = `{record: r, expr: "vector(7)"}`, `{record: r, expr: "count(c offset 1m) or vector(0)"}`
+	rulertest.Simulate(t, func(t *testing.T, w *rulertest.World) {
+		w.Also(func(c *ruler.Config, _ *ruler.Options) { c.Backfill.EnableAdminAPI = true })
+		w.SetRules(before)
+		m := w.Run("r1")
+		w.Until(5.5)
+		w.SetRules(after)
+		w.Until(20.5)
+		w.Send("c", 10, 10, counter)
+		w.Until(25.5)
+		ofFirstVersion := strings.Fields(w.Points("r"))[0]
+		require.Regexp(t, `:7$`, ofFirstVersion)
+		runPrinted(t, m)
+		require.Regexp(t, "^"+ofFirstVersion+` \d+-10:0 11-15:1 16-24:0$`, w.Points("r"))
+	})
+}
+
+func TestPrintedBackfillPassesStepsAtWhichTheRuleFails(t *testing.T) {
+	rulertest.Simulate(t, func(t *testing.T, w *rulertest.World) {
+		w.Also(func(c *ruler.Config, _ *ruler.Options) { c.Backfill.EnableAdminAPI = true })
+		w.SetRules(`{record: r, expr: "(count(count_over_time(c[1m])) or vector(0)) * on () count_over_time(one[1m])"}`)
+		w.Send(`one{id="a"}`, -5, 60, counter)
+		w.Send(`one{id="b"}`, 12, 12, counter)
+		m := w.Run("r1")
+		w.Until(20.5)
+		w.Send("c", 10, 14, counter)
+		w.Until(60.5)
+		runPrinted(t, m)
+		require.Contains(t, w.Points("r"), " 10-11:1 13-14:1 15-")
+	})
+}
+
+func TestRuleThatBuildsOnItselfStaysOutdatedUntilNow(t *testing.T) {
+	rulertest.Simulate(t, func(t *testing.T, w *rulertest.World) {
+		w.Also(func(c *ruler.Config, _ *ruler.Options) { c.Backfill.EnableAdminAPI = true })
+		w.SetRules(`{record: r, expr: "(sum(r offset 1m) or vector(0)) + (sum(count_over_time(c[1m])) or vector(0))"}`)
+		m := w.Run("r1")
+		w.Until(14.5)
+		w.Send("c", 10, 10, counter)
+		w.Until(40.5)
+		require.Equal(t, "[r] 10-40.5", outdated(m))
+		runPrinted(t, m)
+		w.Until(45.5)
+		require.Regexp(t, ` 10-44:1$`, w.Points("r"))
 	})
 }
 

@@ -44,13 +44,22 @@ func (r *Recomputer) NewRequest(
 // Days returns the whole days that overlap a range.
 func (r *Recomputer) Days(tr block.TimeRange) []block.TimeRange { return r.cfg.BlockRanges.Days(tr) }
 
+// Range returns the range to compute for the one in a request. A file's rules get whole days. Loaded rules get exactly
+// that range, because the rest of a day may have the results of their earlier versions.
+func (b *Backfill) Range(asked block.TimeRange) block.TimeRange {
+	if b.isLoaded {
+		return asked
+	}
+	return block.TimeRange{From: b.cfg.BlockRanges.Day(asked.From).From, To: b.cfg.BlockRanges.Day(asked.MaxTime()).To}
+}
+
 // maxListedSeries is how many stored series of each rule a backfill lists before it replaces them.
 const maxListedSeries = 100
 
 // ListSeries returns the time range and the selectors of the rules, each followed by the stored series that it would
 // replace. The stored series of the GPU model are not listed, because no client can have written them.
-func (b *Backfill) ListSeries(ctx context.Context, days []block.TimeRange) (lines []string, _ error) {
-	tr := block.Inclusive(days[0].From, min(days[len(days)-1].MaxTime(), b.host.Now().UnixMilli()))
+func (b *Backfill) ListSeries(ctx context.Context, tr block.TimeRange) (lines []string, _ error) {
+	tr = block.Inclusive(tr.From, min(tr.MaxTime(), b.host.Now().UnixMilli()))
 	lines = []string{fmt.Sprintf("from %s to %s UTC:", cliutil.Time(tr.From), cliutil.Time(tr.To))}
 	for _, f := range b.flows {
 		if b.mode != Replacing || b.isExclusive() {
@@ -119,7 +128,7 @@ func (d *DayResult) add(p Part, m Mode) {
 	}
 }
 
-// Day backfills a whole day, up to the newest step that live evaluation has reached, and adds the outcome to res.
+// Day backfills a range within one day, up to the newest step that live evaluation has reached, and adds the outcome to res.
 func (b *Backfill) Day(ctx context.Context, day block.TimeRange, res *DayResult) error {
 	reachesLive := false
 	for _, g := range b.groups {

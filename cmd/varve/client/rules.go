@@ -19,12 +19,13 @@ import (
 	"github.com/varvedb/varve/pkg/input"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/rules/backtest"
+	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/ruler/api"
 	"github.com/varvedb/varve/ruler/recompute"
 )
 
 type rulesCmd struct {
-	Status   rulesStatusCmd   `cmd:"" default:"withargs" help:"Name the recording rules that ran ahead of their inputs, and the backfills that mend them. This is the default."`
+	Status   rulesStatusCmd   `cmd:"" default:"withargs" help:"Name the rules that ran ahead of their inputs."`
 	Check    rulesCheckCmd    `cmd:"" help:"Validate rule files."`
 	Backtest rulesBacktestCmd `cmd:"" help:"Report when alerts would have fired in the past. Writes nothing."`
 	Backfill rulesBackfillCmd `cmd:"" help:"Compute recording rules over the past, at the steps that have no results."`
@@ -35,10 +36,18 @@ type rulesStatusCmd struct {
 	serverFlags
 }
 
+func (*rulesStatusCmd) Help() string {
+	return `This is the default command. With each time range, it prints the backfill that mends the recorded results.`
+}
+
 func (c *rulesStatusCmd) Run(e cli.Env) error {
-	// No group has an empty name, so the response omits them all.
-	response, err := decode[struct{ Outdated []recompute.Outdated }](
-		c.get(e.Ctx, "rules", url.Values{"rule_group[]": {""}}))
+	type rule struct{ Name string }
+	type group struct{ Rules []rule }
+	type answer struct {
+		Groups   []group
+		Outdated []recompute.Outdated
+	}
+	response, err := decode[answer](c.get(e.Ctx, "rules", url.Values{"type": {"record"}}))
 	if err != nil {
 		return err
 	}
@@ -49,7 +58,13 @@ func (c *rulesStatusCmd) Run(e cli.Env) error {
 	if c.wantsJSON() {
 		return json.NewEncoder(e.Stdout).Encode(append([]recompute.Outdated{}, list...))
 	}
-	if len(list) == 0 {
+	// The model's rules run for every tenant, so only others show that the tenant is the intended one.
+	hasOwnRules := slices.ContainsFunc(response.Data.Groups, func(g group) bool {
+		return slices.ContainsFunc(g.Rules, func(r rule) bool { return !series.IsModelMetric(r.Name) })
+	})
+	if !hasOwnRules {
+		fmt.Fprintln(e.Stdout, "This tenant has no recording rules of its own. To choose another one, pass --tenant.")
+	} else if len(list) == 0 {
 		fmt.Fprintln(e.Stdout, "No recording rule is known to have run ahead of its inputs.")
 	}
 	for _, o := range list {
@@ -254,7 +269,7 @@ type rulesBackfillCmd struct {
 	DryRun  bool `help:"Only print the series that would be written or replaced."`
 	Replace bool `help:"Delete the stored series that have a rule's name and static labels, whoever wrote them, and record every step again. \"varve bucket undo\" reverses it. The server must run with --web.enable-admin-api."`
 
-	Rule []string `sep:"none" placeholder:"METRIC" help:"Instead of a file, use the server's rules that record this metric. Can be repeated."`
+	Rule []string `sep:"none" placeholder:"METRIC" help:"Use the server's rules for this metric. Can be repeated."`
 
 	replayFlags
 }
@@ -262,7 +277,7 @@ type rulesBackfillCmd struct {
 func (*rulesBackfillCmd) Help() string {
 	return `For each UTC day in the time range, a rule records the steps at which no series has its name and static labels.
 Nothing that is stored changes, unless you pass --replace. This needs the admin scope. Days whose raw samples have
-expired are left alone.
+expired are left alone. With --rule in place of a file, the time range is not widened to whole days.
 
 Examples:
 
@@ -277,7 +292,7 @@ func (c *rulesBackfillCmd) Run(e cli.Env) error {
 	var operation int64                   // The ID to undo, which is printed even if a later day fails.
 	defer func() {
 		if operation > 0 {
-			fmt.Fprintf(e.Stderr, "To reverse this, run \"varve bucket undo%s %d\".\n", c.tenantFlag(), operation)
+			fmt.Fprintf(e.Stderr, "To reverse this, run:\n    varve bucket undo%s %d\n", c.tenantFlag(), operation)
 		}
 	}()
 
