@@ -94,7 +94,7 @@ func (g *Guard) RunReplay(
 	ctx context.Context, kind Replay, id, version string, replay func(context.Context) error,
 ) (string, error) {
 	id += string(kind)
-	record, err := g.readRecord(ctx, id)
+	record, err := g.readRecord(ctx, id, version)
 	if err != nil {
 		return "", err
 	}
@@ -110,8 +110,9 @@ func (g *Guard) RunReplay(
 	return "", err
 }
 
-// readRecord returns the zero record if the group has none.
-func (g *Guard) readRecord(ctx context.Context, id string) (record crashRecord, _ error) {
+// readRecord returns the zero record if the group has none. A corrupt record is no evidence, but makes the given version
+// a suspect, whose next evaluation replaces it.
+func (g *Guard) readRecord(ctx context.Context, id, version string) (record crashRecord, _ error) {
 	data, err := host.ReadObject(ctx, g.host.Bucket, quarantinePrefix+id, maxRecordBytes)
 	if err != nil {
 		if g.host.Bucket.IsObjNotFoundErr(err) {
@@ -120,6 +121,10 @@ func (g *Guard) readRecord(ctx context.Context, id string) (record crashRecord, 
 		return crashRecord{}, err
 	}
 	err = format.Unmarshal(data, &record)
+	if err != nil && !errors.Is(err, format.ErrNewer) {
+		g.host.Logger.Warn("record of a crash is corrupt, suspecting the group", "object", quarantinePrefix+id, "err", err)
+		return crashRecord{Version: version}, nil
+	}
 	return record, err
 }
 
@@ -282,7 +287,7 @@ func (c *Case) Sync(ctx context.Context, version string) {
 	case c.unsaved:
 		err = c.guard.writeRecord(ctx, c.id, record)
 	case !c.read || record.appliesTo(version):
-		record, err = c.guard.readRecord(ctx, c.id)
+		record, err = c.guard.readRecord(ctx, c.id, version)
 	}
 	if err != nil {
 		c.guard.fail(ctx, c.id, err)
