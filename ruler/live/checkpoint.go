@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/cespare/xxhash/v2"
@@ -126,7 +127,8 @@ func (r *Runner) restore(ctx context.Context) {
 }
 
 // estimateCheckpoint stands in for a corrupt checkpoint. The time of its object tells how far the group had got, so
-// that the GPU model still computes the steps that it has missed since. An early estimate only repeats some steps.
+// that it still computes the steps that it has missed since. An early estimate only repeats some steps. The rules count
+// as unchanged for a week before, or late samples for that time would cause no check.
 func (r *Runner) estimateCheckpoint(ctx context.Context) (Checkpoint, error) {
 	ctx, cancel := host.WithBucketTimeout(ctx)
 	defer cancel()
@@ -136,7 +138,16 @@ func (r *Runner) estimateCheckpoint(ctx context.Context) (Checkpoint, error) {
 	}
 	g := r.evaluator.Group
 	evaluated := attributes.LastModified.Add(-g.Offset - 2*g.Interval).UnixMilli()
-	return Checkpoint{Evaluated: evaluated - evaluated%g.Interval.Milliseconds()}, nil
+	evaluated -= evaluated % g.Interval.Milliseconds()
+	c := Checkpoint{
+		Evaluated: evaluated, Since: map[string]int64{},
+		Version: g.Fingerprint(), Recorded: slices.Repeat([]int64{evaluated}, len(g.Rules)),
+	}
+	const week = 7 * 24 * time.Hour // How far back ingesters accept samples by default.
+	for _, version := range g.MetricVersions() {
+		c.Since[version] = evaluated - week.Milliseconds()
+	}
+	return c, nil
 }
 
 // EvaluatedRanges returns the range from the first to the last step for each of a group's rules.Group.MetricVersions,
