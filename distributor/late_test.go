@@ -6,6 +6,8 @@ import (
 	"io"
 	"math/rand/v2"
 	"net/http"
+	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -216,6 +218,22 @@ func TestClaimSurvivesAKillInABucketOutage(t *testing.T) {
 	s.catalog.Bucket = bkt
 	require.Equal(t, http.StatusNoContent, s.writeBefore(remotewrite.Protocol1, "y", 1, lateWindowWidth).code)
 	requireQueued(t, bkt, "y", lateWindowWidth)
+}
+
+func TestCorruptClaimOnDiskCoversEverything(t *testing.T) {
+	for _, content := range []string{"", `{"format":1,"samples":[{"me`, "\x00\x00\x00\x00", "garbage"} {
+		dir := t.TempDir()
+		claims := filepath.Join(dir, "__varve__", "late", "anonymous")
+		require.NoError(t, os.MkdirAll(claims, 0o777))
+		require.NoError(t, os.WriteFile(filepath.Join(claims, "0.json"), []byte(content), 0o666))
+		bkt := objstore.NewInMemBucket()
+		for range 2 { // The second start finds nothing more to report.
+			s := newTestServer(t, func(c *Config) { c.Dir = dir })
+			s.SetCatalog(catalog.New(bkt))
+			s.ReportLate(t.Context())
+			require.Equal(t, []late.Entries{late.Unknown(testNow)}, queued(t, bkt))
+		}
+	}
 }
 
 func TestLongBacklogKeepsItsClusterAndMetrics(t *testing.T) {

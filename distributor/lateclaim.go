@@ -201,7 +201,10 @@ func (d *Distributor) recoverLate(ctx context.Context) error {
 		for tenant, names := range byTenant {
 			for _, name := range names {
 				e, err := late.Read(ctx, dir, name)
-				if err != nil {
+				if errors.Is(err, late.ErrCorrupt) {
+					d.logger.Error("claim of late samples is corrupt, so rulers will compute all past steps", "err", err)
+					e = late.Unknown(d.now())
+				} else if err != nil {
 					errs = errors.Join(errs, err)
 					continue
 				}

@@ -40,6 +40,14 @@ type Samples struct {
 	Example string `json:"example,omitempty"`
 }
 
+// Unknown stands in for a record of work that was found damaged at the time now. Any step until then may need it.
+func Unknown(now time.Time) Entries {
+	return Entries{Samples: []Samples{{MaxTime: now.UnixMilli(), Stored: now.UnixMilli()}}}
+}
+
+// IsUnknown reports whether s rules out no metric, no cluster and no earlier time, as those of Unknown do.
+func (s Samples) IsUnknown() bool { return len(s.Metrics) == 0 && s.Cluster == "" && s.MinTime == 0 }
+
 // Gap is an evaluation gap: a range of a rule group's steps that must be computed after live evaluation has passed
 // them, because they were missed or their inputs were incomplete.
 type Gap struct {
@@ -94,7 +102,7 @@ func List(ctx context.Context, bkt objstore.BucketReader, tenant string) (map[st
 	return byTenant, err
 }
 
-// ErrCorrupt marks an object that cannot be decoded.
+// ErrCorrupt marks an object that cannot be decoded. Its reader must go on with Unknown.
 var ErrCorrupt = errors.New("corrupt object")
 
 // Read returns the entries of an object. The ruler that processes the queue writes the remaining gaps to a new object

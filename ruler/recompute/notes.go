@@ -11,7 +11,9 @@ import (
 	"github.com/prometheus/common/model"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/pkg/format"
+	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/ruler/host"
 )
 
@@ -65,13 +67,19 @@ func (s Notes) Read(ctx context.Context, tenant string) ([]Note, error) {
 // ReadRetained is like Read, but includes the expired notes about the GPU model that reports still cite.
 func (s Notes) ReadRetained(ctx context.Context, tenant string) ([]Note, error) {
 	data, err := host.ReadObject(ctx, s.host.Bucket, notesObject(tenant), maxNotesBytes)
-	if err != nil && !s.host.Bucket.IsObjNotFoundErr(err) {
+	if err != nil && s.host.Bucket.IsObjNotFoundErr(err) {
+		return nil, nil
+	}
+	if err != nil {
 		return nil, err
 	}
 	var stored storedNotes
 	err = format.Unmarshal(data, &stored)
-	if errors.Is(err, format.ErrNewer) { // Other errors mean corruption, which the next note repairs.
+	if errors.Is(err, format.ErrNewer) {
 		return nil, fmt.Errorf("%s: %w", notesObject(tenant), err)
+	}
+	if err != nil {
+		return nil, s.startOver(ctx, tenant, err)
 	}
 	return slices.DeleteFunc(stored.Notes, func(n Note) bool {
 		if n.Group == s.modelID(tenant) {
@@ -79,6 +87,21 @@ func (s Notes) ReadRetained(ctx context.Context, tenant string) ([]Note, error) 
 		}
 		return n.hasExpired(s.host.Now())
 	}), nil
+}
+
+// startOver replaces corrupt notes with the work that finds them again. It returns an error even if that succeeds,
+// because the caller may have read the queue before, and would conclude that nothing is amiss.
+func (s Notes) startOver(ctx context.Context, tenant string, cause error) error {
+	name := notesObject(tenant)
+	_, err := late.Add(ctx, s.host.Bucket, tenant, late.Unknown(s.host.Now()))
+	if err == nil {
+		err = format.WriteObject(ctx, s.host.Bucket, name, storedNotes{})
+	}
+	if err != nil {
+		return fmt.Errorf("replace %s, which is corrupt: %w", name, err)
+	}
+	s.host.Fail(ctx, "recompute", "notes are corrupt, so all past steps will be computed", cause, "object", name)
+	return series.Errorf(series.Unavailable, "%s was corrupt, and is being rebuilt; try again", name)
 }
 
 func (s Notes) update(ctx context.Context, tenant string, change func([]Note) []Note) error {

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/loop"
@@ -105,6 +106,22 @@ func (s *schedule) add(e late.Entries, now time.Time) {
 		tr := block.Inclusive(samples.MinTime, samples.MaxTime+maxLookback.Milliseconds())
 		s.addChecks(s.selectorOf(samples), tr, samples.Stored, now)
 	}
+}
+
+// addUnknown makes gaps of all steps that can be computed, because any of them may have been due; see late.Unknown.
+// They begin with the tenant's raw blocks, or with the samples that ingesters may have yet to upload. The model's gap
+// names no cause, since that may have been a verdict. A fill that was due is not made, but the check names its steps.
+func (s *schedule) addUnknown(blocks []catalog.Ref, now time.Time) {
+	tr := block.Inclusive(now.Add(-maxFillAge).UnixMilli(), now.UnixMilli())
+	for _, b := range blocks {
+		if b.Resolution == 0 {
+			tr.From = min(tr.From, b.From)
+		}
+	}
+	if s.Model != nil {
+		s.addGap(&gap{Gap: late.Gap{Group: s.modelID, MinTime: tr.From, MaxTime: tr.MaxTime()}, since: now})
+	}
+	s.addChecks(nil /* Any metric. */, tr, now.UnixMilli(), now)
 }
 
 // selectorOf selects the metrics of late samples, under all their names.

@@ -127,12 +127,22 @@ func (w *worker) read(ctx context.Context) error {
 			w.changed = true
 			return w.read(ctx)
 		}
-		if err != nil && !errors.Is(err, late.ErrCorrupt) {
+		if errors.Is(err, late.ErrCorrupt) {
+			w.host.Fail(ctx, "recompute", "object of the queue is corrupt, so all past steps will be computed", err)
+			entries = late.Unknown(w.host.Now())
+		} else if err != nil {
 			return err
 		}
-		w.host.Fail(ctx, "recompute", "ignoring late samples", err)
 		if entries.Claim && !w.hasOutwaited(name) {
 			continue
+		}
+		if slices.ContainsFunc(entries.Samples, late.Samples.IsUnknown) {
+			v, err := w.host.Catalog.Read(ctx, w.tenant)
+			if err != nil {
+				return err
+			}
+			w.schedule.addUnknown(v.Blocks, w.host.Now())
+			entries.Samples = slices.DeleteFunc(entries.Samples, late.Samples.IsUnknown)
 		}
 		w.schedule.add(entries, w.host.Now())
 		w.objects = append(w.objects, name)

@@ -1,13 +1,16 @@
 package rulertest
 
 import (
+	"bytes"
 	"context"
 	"fmt"
+	"maps"
 	"math"
 	"net/http"
 	"net/url"
 	"strings"
 	"sync/atomic"
+	"testing"
 	"time"
 
 	"github.com/prometheus/prometheus/model/labels"
@@ -196,4 +199,25 @@ func (m *Member) Post(tenant, namespace, name string) {
 	m.World.T.Helper()
 	m.Expect(tenant, http.MethodPost, "/"+url.PathEscape(namespace),
 		fmt.Sprintf("{name: %q, rules: [{record: one, expr: '1'}]}", name), http.StatusAccepted, `"status":"success"`)
+}
+
+// SimulateDamage runs f once for each way in which its argument can corrupt the objects under a prefix.
+func SimulateDamage(t *testing.T, f func(_ *testing.T, _ *World, damage func(prefix string))) {
+	for name, change := range map[string]func([]byte) []byte{
+		"empty":       func([]byte) []byte { return nil },
+		"truncated":   func(b []byte) []byte { return b[:len(b)/2] },
+		"zero-filled": func(b []byte) []byte { return make([]byte, len(b)) },
+		"garbage":     func([]byte) []byte { return []byte("\xff[garbage") },
+	} {
+		SimulateCase(t, name, func(t *testing.T, w *World) {
+			f(t, w, func(prefix string) {
+				objects := w.Bucket.Objects()
+				maps.DeleteFunc(objects, func(name string, _ []byte) bool { return !strings.HasPrefix(name, prefix) })
+				require.NotEmpty(t, objects)
+				for name, data := range objects {
+					require.NoError(t, w.Bucket.Upload(t.Context(), name, bytes.NewReader(change(data))))
+				}
+			})
+		})
+	}
 }
