@@ -173,7 +173,8 @@ func (r *registration) restoreLoss(ctx context.Context) error {
 	defer r.lossMu.Unlock()
 	stored, err := readLoss(r.registeredFile())
 	if err != nil {
-		return err
+		r.log.Error("record of data loss is unreadable, assuming the worst", "err", err)
+		stored = &localLoss{slots: slots.All(), detectedAt: r.cfg.Now()}
 	}
 	r.loss.Store(combineLosses(e, stored.closeOpenEnded(r.cfg.Now(), e), r.loss.Load()))
 	loop.Notify(r.wakeViewLoop)

@@ -45,6 +45,23 @@ func TestDataLossWithFullDisk(t *testing.T) {
 	require.Equal(t, slots.Of(1, 2), stored.slots)
 }
 
+func TestUnreadableRecordOfLossCoversAllHeldSlots(t *testing.T) {
+	t.Parallel()
+	for _, content := range []string{`{"lost":"00`, "\x00\x00\x00\x00", "garbage"} {
+		c := newMember(t)
+		c.put(t, registry.Entry{Name: "i", Held: slots.Of(2, 3)})
+		require.NoError(t, os.WriteFile(c.registration.registeredFile(), []byte(content), 0o666))
+		require.NoError(t, c.ensureRegistered(t.Context()))
+		require.True(t, c.HasLostSamples())
+
+		require.NoError(t, c.markActive())
+		require.NoError(t, c.registration.writeEntry(t.Context()))
+		stored, err := readLoss(c.registration.registeredFile())
+		require.NoError(t, err)
+		require.Equal(t, slots.Of(2, 3), stored.slots)
+	}
+}
+
 func TestCombineLosses(t *testing.T) {
 	t.Parallel()
 	// A combined loss has the union of the slots, the latest time and the lowest watermark. Samples before a watermark
