@@ -60,8 +60,8 @@ type watch struct {
 // hasHeartbeat is false for disks without samples, and for those that contain their own bucket.
 func (c Config) hasHeartbeat() bool { return c.Ingester && !c.Embedded && c.HeartbeatInterval > 0 }
 
-// readHeartbeat returns the heartbeat of a disk in the bucket, or the zero value.
-func (g *Guard) readHeartbeat(ctx context.Context, disk string) (stored heartbeat, _ error) {
+// readHeartbeat returns the heartbeat of a disk in the bucket, the zero value if there is none, or else ifCorrupt.
+func (g *Guard) readHeartbeat(ctx context.Context, disk string, ifCorrupt heartbeat) (stored heartbeat, _ error) {
 	data, err := bucket.ReadObject(ctx, g.bucket, heartbeatPrefix+disk+".json", bucket.MaxMetadataBytes)
 	// After a failed read, data is nil, which Check accepts. The error of the read is handled below.
 	if err := format.Check(data); err != nil {
@@ -74,7 +74,7 @@ func (g *Guard) readHeartbeat(ctx context.Context, disk string) (stored heartbea
 		return heartbeat{}, err
 	}
 	if err := json.Unmarshal(data, &stored); err != nil {
-		return heartbeat{}, nil //nolint:nilerr // The next heartbeat replaces a corrupt one.
+		return ifCorrupt, nil //nolint:nilerr // The next heartbeat replaces it.
 	}
 	return stored, nil
 }
@@ -98,11 +98,11 @@ func (g *Guard) checkCopies(ctx context.Context) error {
 	if !g.cfg.hasHeartbeat() {
 		return nil
 	}
-	stored, err := g.readHeartbeat(ctx, g.disk.Disk)
+	own := g.disk.Heartbeat
+	stored, err := g.readHeartbeat(ctx, g.disk.Disk, heartbeat{Number: own.Number + 1}) // A corrupt one may be newer.
 	if err != nil {
 		return err
 	}
-	own := g.disk.Heartbeat
 	outdated := own.outdatedBy(stored)
 	if !outdated && !g.usedElsewhere() {
 		return nil
@@ -187,7 +187,7 @@ func (g *Guard) beat(ctx context.Context, place string) error {
 	disk := g.disk.Disk
 	own := g.disk.Heartbeat
 	g.mu.Unlock()
-	stored, err := g.readHeartbeat(ctx, disk)
+	stored, err := g.readHeartbeat(ctx, disk, own) // Any copy that is running shows itself by its next one.
 	if err != nil {
 		return err
 	}

@@ -373,6 +373,31 @@ func TestOneOfTwoEqualDisksStops(t *testing.T) {
 	})
 }
 
+func TestCorruptHeartbeatMayBeThatOfANewerCopy(t *testing.T) {
+	for _, content := range []string{"", `{"format":1,"num`, "\x00\x00\x00\x00", "garbage"} {
+		synctest.Test(t, func(t *testing.T) {
+			bkt := &bucket.Client{Bucket: objstore.NewInMemBucket()}
+			cfg := newSingle(t)
+			r, _, err := run(t, cfg, bkt)
+			require.NoError(t, err)
+			names, err := bucket.List(t.Context(), bkt, "__varve__/heartbeats/")
+			require.NoError(t, err)
+			damage := func() { require.NoError(t, bucket.WriteObject(t.Context(), bkt, names[0], []byte(content))) }
+			damage()
+			time.Sleep(time.Minute)
+			require.NoError(t, r.stop(), "a running process knows that its disk is current")
+
+			damage()
+			for _, outdated := range []bool{true, false} {
+				r, _, err = run(t, cfg, bkt)
+				require.NoError(t, err)
+				require.Equal(t, outdated, r.outdated)
+				require.NoError(t, r.stop())
+			}
+		})
+	}
+}
+
 func TestStoredHeartbeats(t *testing.T) {
 	// The test overwrites a running process's heartbeat. Number 99 is ahead of its own, as if a copy of the disk were
 	// in use. Within two intervals, the process must stop, and leave that heartbeat as it is.

@@ -225,7 +225,7 @@ func readDisk(dir string) (r diskRecord, _ error) {
 		return r, nil
 	}
 	if err != nil {
-		return r, err
+		return r, fmt.Errorf("%w; make the file readable, or else delete it, and try again", err)
 	}
 	if err := format.CheckUpTo(data, dirFormat); err != nil {
 		return r, fmt.Errorf("data directory %s: %w", dir, err)
