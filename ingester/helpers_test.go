@@ -143,7 +143,7 @@ func (ti *testIngester) startWith(opts Options) {
 	opts.Now = ti.clock.now
 	ti.lost.Store(new([]series.LostRange))
 	opts.OnDataLoss = func(r series.LostRange) error {
-		if r.Tenant == "" {
+		if r.Tenant == "" && r.MinTime != 0 { // Without the inventory, neither is known.
 			ti.t.Errorf("lost range %s names no tenant", r)
 		}
 		r.Tenant = "" // Tests compare only the times.

@@ -142,6 +142,35 @@ func TestUnreadableGenerationIsNotAbsent(t *testing.T) {
 	}
 }
 
+func TestUnreadableInventoryHidesNoLoss(t *testing.T) {
+	t.Parallel()
+	for name, damage := range map[string]func(path string) error{
+		"empty":       func(path string) error { return os.Truncate(path, 0) },
+		"truncated":   func(path string) error { return os.Truncate(path, 20) },
+		"zero-filled": func(path string) error { return os.WriteFile(path, make([]byte, 300), 0o666) },
+		"bad tenant":  func(path string) error { return os.WriteFile(path, []byte(`{"tenants":{"..":{}}}`), 0o666) },
+		"unreadable":  func(path string) error { return errors.Join(os.Remove(path), os.Symlink(path, path)) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			ti := newTestIngester(t, nil)
+			for _, tenant := range []string{"a", "b"} {
+				ti.append(tenant, new(batch).floats(metric("x"), sampleAt(0, 1)))
+			}
+			require.NoError(t, ti.Close())
+			require.NoError(t, os.RemoveAll(filepath.Join(ti.cfg.Dir, "a")))
+			require.NoError(t, damage(inventoryFile(ti.cfg.Dir)))
+
+			ti.start()
+			require.NotEmpty(t, ti.lostRanges(0, 0))
+			require.Len(t, ti.read("b", byName("x")), 1)
+			reports := ti.lossReports.Load()
+			ti.restart()
+			require.Equal(t, reports, ti.lossReports.Load(), "the file has been replaced")
+		})
+	}
+}
+
 func TestUnreadableFileFailsOnlyItsTenant(t *testing.T) {
 	t.Parallel()
 	for _, file := range []string{metadataFile, datadir.UploadStateFile} {

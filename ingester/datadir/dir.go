@@ -99,7 +99,8 @@ func (d *Dir) Lock() error {
 	path := filepath.Join(d.opts.Path, lockFile)
 	lock, _, err := fileutil.Flock(path)
 	if err != nil {
-		return fmt.Errorf("lock %s: %w; another process may be using the same --storage.path", d.opts.Path, err)
+		return fmt.Errorf("lock %s: %w; another process may be using the same --storage.path. "+
+			"If none is, check that this user owns the file, or delete it", path, err)
 	}
 	d.lock = lock
 	d.lockInfo, err = os.Stat(path)

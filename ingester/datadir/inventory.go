@@ -4,10 +4,8 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io/fs"
 	"maps"
 	"math"
-	"os"
 	"path/filepath"
 	"reflect"
 	"slices"
@@ -124,28 +122,26 @@ func inventoryFile(dir string) string {
 	return filepath.Join(parent, inventoryPrefix+name+".json")
 }
 
-// LoadInventory reads the file.
+// LoadInventory reads the file. An unreadable one may have listed anything, so it is replaced only once a possible loss
+// of all tenants and times has been reported.
 func (d *Dir) LoadInventory() error {
 	path := inventoryFile(d.opts.Path)
-	data, err := os.ReadFile(path)
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil
-	}
-	if err != nil {
-		return fmt.Errorf("read disk inventory: %w", err)
-	}
 	var record inventoryRecord
-	err = json.Unmarshal(data, &record)
+	_, err := disk.ReadJSON(path, &record)
 	for name := range record.Tenants {
 		err = errors.Join(err, tenant.Validate(name))
 	}
 	if err != nil {
-		d.opts.Logger.Warn("disk inventory is corrupt, deleted files may go unnoticed", "path", path, "err", err)
-		return nil
+		d.opts.Logger.Error("disk inventory is unreadable, so any file may be missing", "path", path, "err", err)
+		if err := d.opts.OnDataLoss(series.LostRange{MaxTime: d.opts.Now().UnixMilli()}); err != nil {
+			return fmt.Errorf("report that %s is unreadable: %w", path, err)
+		}
+		record = inventoryRecord{}
 	}
 	d.inventory.mu.Lock()
 	defer d.inventory.mu.Unlock()
 	maps.Copy(d.inventory.tenants, record.Tenants)
+	d.inventory.unsaved = d.inventory.unsaved || err != nil
 	return nil
 }
 
