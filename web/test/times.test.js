@@ -120,8 +120,15 @@ const daily = {
   ]),
 };
 
+/** Alerts without a recorded start, which pause at the full hour and have only two samples on one side of it. */
+const hour = -((origin / 60) % 60);
+const aroundTheHour = Object.entries({
+  ShortBefore: [hour - 6, hour - 5, hour + 1, hour + 4],
+  ShortAfter: [hour - 4, hour, hour + 3, hour + 4],
+}).map(([alertname, minutes]) => ({ alertname, firings: [minutes.slice(0, 2), minutes.slice(2)], hasStart: false }));
+
 const credentials = [
-  { name: "admin", scopes: ["read", "write"], tenants: ["anonymous", "daily"] },
+  { name: "admin", scopes: ["read", "write"], tenants: ["anonymous", "daily", "hourly"] },
   { name: "physics", scopes: ["read"], tenants: ["anonymous"], matchers: '{team="physics"}' },
 ].map((c) => ({ ...c, token_sha256: createHash("sha256").update(c.name).digest("hex") }));
 
@@ -144,6 +151,7 @@ before(async () => {
     write(varve.url, [...job, ...requeued, ...[...fixed, ...drawn].flatMap(alertSeries)], as("anonymous")),
   );
   await eventually(() => write(varve.url, alertSeries(daily), as("daily")));
+  await eventually(() => write(varve.url, aroundTheHour.flatMap(alertSeries), as("hourly")));
   await eventually(async () => {
     const params = new URLSearchParams({ query: "varve:ledger_recorded_seconds", time: at(61) });
     const response = await fetch(`${varve.url}/api/v1/query?${params}`, { headers: as("anonymous") });
@@ -253,6 +261,14 @@ uiTest("a long history says which of its days it has not read closely", inUTC, a
   await button(history, "From").click();
   await shows(history.locator("td[data-title=For]"), "spread over");
   assert.deepEqual(await lengths(), ["spread over 18m", "spread over 18m", "2m", "3m"]);
+});
+
+uiTest("a break at the full hour divides an alert", inUTC, async (page) => {
+  for (const range of ["7d", "30d"]) {
+    await open(page, `alerts?tab=history&tenant=hourly&range=${range}`);
+    const lengths = await card(page, "Alert history").locator("td[data-title=For]").allInnerTexts();
+    assert.deepEqual(lengths.toSorted(), ["at least 1m", "at least 1m", "at least 3m", "at least 4m"], range);
+  }
 });
 
 uiTest("a time is not given as unbroken if its minutes cannot be read", inUTC, async (page) => {

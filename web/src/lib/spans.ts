@@ -40,6 +40,9 @@ type Piece = Span & { from: number; to: number };
 /** How long a sample counts in PromQL if no stale marker follows. */
 export const LOOKBACK = 5 * MINUTE;
 
+/** The longest time between two samples of one occurrence, if it has no start on record. */
+const MAX_GAP = LOOKBACK + MINUTE;
+
 /** The most days that are read again. This bounds the raw samples that a long range reads. */
 const MAX_CLOSE_DAYS = 31;
 
@@ -85,7 +88,7 @@ export async function loadSpans(api: Client, records: Records, window: Window, o
   const { maxHours = MAX_HOURS, unfiltered = records } = options;
   const from = window.end - window.range;
   const coarse = await loadPieces(api, records, cover(from, window.end, window.range > maxHours * HOUR ? DAY : HOUR));
-  const unclear = coarse.filter((piece) => piece.mayHaveBreaks).sort((a, b) => b.from - a.from);
+  const unclear = coarse.filter(isUnclear).sort((a, b) => b.from - a.from);
   const closer = new Map<Piece, Piece[]>();
   for (const pieces of [...groupBy(unclear, (p) => Math.floor(p.from / DAY)).values()].slice(0, MAX_CLOSE_DAYS)) {
     const minutes = cover(min(pieces.map((p) => p.from)), max(pieces.map((p) => p.to)), MINUTE);
@@ -98,6 +101,14 @@ export async function loadSpans(api: Client, records: Records, window: Window, o
   const pieces = coarse.flatMap((piece) => closer.get(piece) ?? piece);
   const spans = [...groupBy(pieces, (p) => selector(p.labels)).values()].flatMap(join);
   return spans.filter((span) => span.first <= window.end && span.last > from);
+}
+
+/** Reports whether a piece may hide a break, within itself or between it and the next or previous one of its series. */
+function isUnclear(piece: Piece, i: number, pieces: Piece[]) {
+  const areClose = (a?: Piece, b?: Piece) => a && b && a.labels === b.labels && b.first - a.last <= MAX_GAP;
+  const isOneOccurrence = piece.start !== undefined && piece.start <= piece.first;
+  const hasCloseNeighbor = areClose(pieces[i - 1], piece) || areClose(piece, pieces[i + 1]);
+  return piece.mayHaveBreaks || (!isOneOccurrence && hasCloseNeighbor);
 }
 
 /**
@@ -186,7 +197,7 @@ function join(pieces: Piece[]): Span[] {
     const gap = piece.first - (span?.last ?? -Infinity);
     // A start after the last sample is that of the next alert, which is still pending.
     const start = piece.start !== undefined && piece.start <= piece.last ? piece.start : undefined;
-    const continues = span && (start ? isStartOf(span, start) : piece.from === span.to && gap <= LOOKBACK + MINUTE);
+    const continues = span && (start ? isStartOf(span, start) : piece.from === span.to && gap <= MAX_GAP);
     if (!continues) {
       spans.push({ ...piece });
       continue;
