@@ -110,8 +110,8 @@ func (g *Guard) RunReplay(
 	return "", err
 }
 
-// readRecord returns the zero record if the group has none. A corrupt record is no evidence, but makes the given version
-// a suspect, whose next evaluation replaces it.
+// readRecord returns the zero record if the group has none. A corrupt record is no evidence, but makes the given
+// version a suspect, whose next evaluation replaces it.
 func (g *Guard) readRecord(ctx context.Context, id, version string) (record crashRecord, _ error) {
 	data, err := host.ReadObject(ctx, g.host.Bucket, quarantinePrefix+id, maxRecordBytes)
 	if err != nil {
