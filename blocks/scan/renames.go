@@ -10,6 +10,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/pkg/budget"
 )
 
 // RenameRequest describes the names under which some blocks may store the same series.
@@ -62,6 +63,8 @@ func (r *Reader) hasRenamedSeriesIn(ctx context.Context, req RenameRequest, shar
 // their metric name or in the spelling of a label, as m{Hostname="a"} and m{hostname="a"} do.
 // Spellings are compared with all rows of the series tables, so that the answer also holds for joins between metrics.
 func (r *Reader) hasNameConflict(ctx context.Context, req RenameRequest, compared func(string) bool) (bool, error) {
+	ctx, end := budget.Scope(ctx)
+	defer end(0)
 	type name struct{ metric, spelling uint32 }
 	// A hash collision can only report a false conflict, which costs an unnecessary merge.
 	names := map[uint64]name{} // By rowKey.hash.
@@ -113,12 +116,19 @@ type rowKey struct {
 	spelling uint32 // A bit for each name in RenameRequest.Renames that the label set has.
 }
 
-// rowKeys returns the key of each row in a shard's series table, from the renamed and the compared labels.
+// conflictRowBytes approximates what hasNameConflict holds for a row: two keys, a label's hash and an entry of a map.
+const conflictRowBytes = 80
+
+// rowKeys returns the key of each row in a shard's series table, from the renamed and the compared labels. It reserves
+// conflictRowBytes for each, which the caller must release.
 func (r *Reader) rowKeys(
 	ctx context.Context, req RenameRequest, shard *block.Manifest, compared func(string) bool,
 ) ([]rowKey, error) {
 	t, err := r.SeriesTable(ctx, req.Tenant, shard)
 	if err != nil {
+		return nil, err
+	}
+	if err := budget.FromContext(ctx).Reserve(int64(t.Len()) * conflictRowBytes); err != nil {
 		return nil, err
 	}
 	var renamed []string // The two names of pair i are at 2i and 2i+1.

@@ -14,6 +14,7 @@ import (
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/scan"
+	"github.com/varvedb/varve/pkg/budget"
 )
 
 // allDay gives each series a sample every five minutes from midnight on, and one just before the day ends. Its value is
@@ -115,7 +116,12 @@ func TestRenamedSeriesOfSmallAlias(t *testing.T) {
 	require.Equal(t, []string{oldTemp, newTemp}, m.Projection.Metrics.Names())
 
 	req := scan.RenameRequest{Tenant: "t", Blocks: []*block.Manifest{m}, Metrics: []string{oldTemp, newTemp}}
-	found, err := scan.NewReader(scan.Dir(dir), 1<<30, nil).HasRenamedSeries(t.Context(), req)
+	reader := scan.NewReader(scan.Dir(dir), 1<<30, nil)
+	pool := budget.NewPool(1 << 30)
+	_, err = reader.HasRenamedSeries(budget.NewContext(t.Context(), pool.NewBudget(64<<10)), req)
+	require.ErrorIs(t, err, budget.ErrExceeded)
+	found, err := reader.HasRenamedSeries(budget.NewContext(t.Context(), pool.NewBudget(1<<20)), req)
 	require.NoError(t, err)
 	require.True(t, found)
+	require.Zero(t, pool.Used())
 }
