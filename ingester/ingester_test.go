@@ -7,6 +7,7 @@ import (
 	"math"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 	"time"
 
@@ -122,6 +123,21 @@ func TestHeadStats(t *testing.T) {
 	stats, err = ti.HeadStats(t.Context(), "unknown", nil)
 	require.NoError(t, err)
 	require.Nil(t, stats)
+}
+
+func TestHeadStatsAbbreviateLongValues(t *testing.T) {
+	t.Parallel()
+	ti := newTestIngester(t, nil)
+	long := strings.Repeat("é", 1000)
+	ti.append("a", new(batch).
+		floats(metric("x", "id", long+"1"), sampleAt(0, 1)).
+		floats(metric("x", "id", long+"2"), sampleAt(0, 1)))
+	stats, err := ti.HeadStats(t.Context(), "a", nil)
+	require.NoError(t, err)
+	require.Len(t, stats.Pairs, 3)
+	for pair := range stats.Pairs {
+		require.Regexp(t, `^(__name__=x|id=é{100}\.{3}[0-9a-f]{16})$`, pair)
+	}
 }
 
 func TestMetricsByTenant(t *testing.T) {

@@ -115,6 +115,12 @@ func (q *Querier) HeadStats(ctx context.Context, tenantID string) (*source.HeadS
 	return stats, err
 }
 
+// HasHead reports whether any ingester has a head of the tenant. It visits no series.
+func (q *Querier) HasHead(ctx context.Context, tenantID string) (bool, error) {
+	stats, err := q.stores.ingesters.HeadStats(ctx, tenantID)
+	return stats != nil, err
+}
+
 // Blocks describes the tenant's blocks in the bucket. It counts all series, so it is denied to a restricted credential.
 func (q *Querier) Blocks(ctx context.Context, tenantID string) ([]tsdb.BlockMeta, error) {
 	if tenant.RestrictionFromContext(ctx).Applies() {

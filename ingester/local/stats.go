@@ -2,9 +2,11 @@ package local
 
 import (
 	"context"
+	"fmt"
 	"maps"
 	"slices"
 
+	"github.com/cespare/xxhash/v2"
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/labels"
 
@@ -68,7 +70,7 @@ type headCounter struct{ *source.HeadStats }
 func (c *headCounter) addLabel(name string, byValue source.Counts) {
 	for value, n := range byValue {
 		c.Bytes[name] += labels.SizeOfLabels(name, value, n)
-		c.keepLargest(c.Pairs, name+"="+value, n)
+		c.keepLargest(c.Pairs, name+"="+abbreviate(value), n)
 		if name == model.MetricNameLabel {
 			c.keepLargest(c.Metrics, value, n)
 		}
@@ -76,6 +78,14 @@ func (c *headCounter) addLabel(name string, byValue source.Counts) {
 	if len(byValue) > 0 {
 		c.Values[name] = source.NewDistinct(slices.Collect(maps.Keys(byValue)))
 	}
+}
+
+// abbreviate keeps the statistics from copying the text of a flood of long values. The hash keeps values distinct.
+func abbreviate(value string) string {
+	if len(value) <= usualLabelBytes {
+		return value
+	}
+	return fmt.Sprintf("%.100s...%016x", value, xxhash.Sum64String(value))
 }
 
 // keepLargest adds an entry, and drops the smallest ones if there are too many. It lets the entries grow to three

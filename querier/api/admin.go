@@ -126,11 +126,11 @@ func (a *API) checkTenantExists(ctx context.Context, tenant string) error {
 	if slices.Contains(tenants, tenant) {
 		return nil
 	}
-	head, err := a.querier.HeadStats(ctx, tenant)
+	hasHead, err := a.querier.HasHead(ctx, tenant)
 	if err != nil {
 		return err
 	}
-	if head == nil {
+	if !hasHead {
 		return series.Errorf(series.Invalid, "tenant %s has no data to delete", tenant)
 	}
 	return nil
