@@ -32,10 +32,7 @@ type Options struct {
 	MaxBytes int64
 	// Concurrency is how many queries of a step may run at once, if it is above 1.
 	Concurrency int
-	// Complete fails a step that has more series than it can read. A recomputation needs that, because it must not
-	// replace what a live step has made of the same flood with something worse.
-	Complete bool
-	Logger   *slog.Logger
+	Logger      *slog.Logger
 }
 
 // Recorder computes a tenant's model. It does the I/O around the pipeline: it restores a checkpoint, scans the
@@ -132,9 +129,6 @@ func (r *Recorder) advance(ctx context.Context, query rules.QueryFunc, steps rul
 	}
 	if r.scanner.IsFlooded() && steps.Len() > 1 {
 		return false, errTooManySteps
-	}
-	if err := r.scanner.CheckComplete(); err != nil && r.opts.Complete {
-		return false, err
 	}
 	p.run(in, decided, r.out)
 	active = r.out.Time >= steps.Start // The pipeline advances the output's time only at the steps that it records.

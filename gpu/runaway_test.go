@@ -138,13 +138,6 @@ func TestChurnOfALongRangeIsNoFlood(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, want, got)
 	require.Positive(t, thinned)
-
-	// A single step beyond the bound is a flood, which a replay does not compute from a part of its series.
-	for pod := range 10 {
-		db.Constant(fmt.Sprintf(`DCGM_FI_DEV_GPU_UTIL{UUID="GPU-1",Hostname="n1",pod="flood%d"}`, pod), 20, 20, 90)
-	}
-	_, err = replay(1)
-	require.ErrorIs(t, err, rules.ErrThinned)
 }
 
 func TestRunawayIDAddsNoGPUs(t *testing.T) {

@@ -148,7 +148,7 @@ func (s *Spec) Recording() *Spec {
 
 // AddTo makes a replay compute the model and its group, starting from the stored checkpoint before its time range.
 func (s *Spec) AddTo(replay *rules.Replay) *Recorder {
-	r := NewRecorder(s, Options{MaxBytes: replay.MaxBytes, Complete: true})
+	r := NewRecorder(s, Options{MaxBytes: replay.MaxBytes})
 	next := func(ctx context.Context, query rules.QueryFunc, steps rules.Steps) (m promql.Matrix, _ bool, _ error) {
 		active, err := r.Record(ctx, query, steps, appendTo(&m))
 		return rules.Concat(m, nil), active, err // Record may write a series in several parts.

@@ -37,6 +37,7 @@ func TestBoundSparesOtherSubjectsAndFaults(t *testing.T) {
 		}
 		for gpu := range gpus {
 			add(gpu, flood, base+hour, 79)
+			add(gpu, flood, base+hour+10*minute, 0) // A past step must still find the fault.
 			add(gpu, flood+1, base+hour, 0)
 		}
 		for pod := range flood { // The flood goes on.
@@ -51,6 +52,9 @@ func TestBoundSparesOtherSubjectsAndFaults(t *testing.T) {
 	queriertest.Fill(t, inHead.Ingester.DB, fill)
 	queriertest.Fill(t, remote.Ingester.DB, fill)
 	inBucket.Upload(fill)
+	inBlock := newServer(t, nil)
+	queriertest.Fill(t, inBlock.Ingester.DB, fill)
+	require.NoError(t, inBlock.Ingester.DB.CompactHead(rangeHead(inBlock.Ingester.DB, base, base+2*hour)))
 	cluster := newReplicatedServer(t, fillFromPair)
 
 	for name, c := range map[string]struct {
@@ -58,7 +62,7 @@ func TestBoundSparesOtherSubjectsAndFaults(t *testing.T) {
 		bytes int64
 	}{
 		"head": {inHead, 1 << 30}, "remote head": {remote, 1 << 30}, "bucket": {inBucket, queriertest.BoundBytes},
-		"three ingesters behind a pair": {cluster, 2 * queriertest.BoundBytes},
+		"three ingesters behind a pair": {cluster, 2 * queriertest.BoundBytes}, "local block": {inBlock, 1 << 30},
 	} {
 		t.Run(name, func(t *testing.T) {
 			count := func(expr string, at int64) (n int, isThinned bool) {

@@ -390,6 +390,10 @@ func (s *survey) readVisible(ctx context.Context, tr block.TimeRange, sel block.
 	r.start, r.end = tr.From, tr.MaxTime()
 	r.leavesBlocks = true
 	visible, err := s.stores.open(ctx, r)
+	if errors.Is(err, budget.ErrExceeded) { // So far, only the ingesters have been read, and they upload in time.
+		return series.Errorf(series.Unavailable, "memory does not suffice to count the series of %s that are not "+
+			"uploaded yet; retry later, or after POST /ingester/flush", sel)
+	}
 	if err != nil {
 		return err
 	}

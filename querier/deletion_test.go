@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net/http"
 	"net/url"
+	"strings"
 	"testing"
 	"time"
 
@@ -136,6 +137,32 @@ func TestDeletionDryRunOfRunawayLabel(t *testing.T) {
 	const last = 22*hour + minute + 1000*(buildtest.RunawaySamples-1)
 	s.requirePreview(flood.Series, minute, last, "match[]", "runaway", "match[]", `{request=~".*7"}`)
 	s.requirePreview(flood.Series/10, 2*hour+minute, last, "match[]", `{request=~".*7"}`)
+}
+
+// An ingester would hold the labels of the flood's local block, which do not fit into the memory of a request.
+func TestLongLabelsInALocalBlock(t *testing.T) {
+	const flood = 300
+	s := newServer(t, nil)
+	db := s.Ingester.DB
+	queriertest.Fill(t, db, func(app storage.AppenderV2) {
+		for i := range flood {
+			ls := labelSet("__name__", "runaway", "request", fmt.Sprint(i, strings.Repeat("x", 8000)))
+			mustAppend(t, app, ls, midnight+hour, 1)
+		}
+	})
+	s.enableDeletion(time.Now)
+	s.Registry = prometheus.NewRegistry()
+	s.Listen(func(c *querier.Config, _ *querier.Options) { c.MaxMemory = 1 << 20 })
+	s.requirePreview(flood, hour, hour, "match[]", "runaway")
+
+	require.NoError(t, db.CompactHead(rangeHead(db, midnight, midnight+2*hour)))
+	require.Equal(t, http.StatusUnprocessableEntity, s.Query("count(runaway)", midnight+hour).Code)
+	resp := s.admin("delete_series", http.StatusServiceUnavailable, "match[]", "runaway", "dry_run", "true")
+	require.Contains(t, resp.Body, "not uploaded yet")
+
+	s.UploadDir(db.Blocks()[0].Dir())
+	require.Equal(t, fmt.Sprint(flood), s.Value("count(runaway)", midnight+hour))
+	s.requirePreview(flood, hour, hour, "match[]", "runaway")
 }
 
 // Expired samples can be recovered until the compactor deletes them, so a dry run must report them.

@@ -1,6 +1,7 @@
 package querier
 
 import (
+	"errors"
 	"maps"
 	"math"
 	"slices"
@@ -10,6 +11,7 @@ import (
 	"github.com/varvedb/varve/blocks/dedup"
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/blocks/store"
+	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/querier/merge"
 	"github.com/varvedb/varve/querier/plan"
@@ -100,6 +102,12 @@ func (sel *selected) scanIngesters(probed []*catalog.Period) error {
 	}
 
 	recent, err := sel.stores.ingesters.Scan(sel.ctx, req)
+	skipsAllUploaded := req.SkipUploaded && req.SkipAbove == 0
+	if errors.Is(err, budget.ErrExceeded) && len(req.Uploaded) > 0 && !skipsAllUploaded {
+		// An ingester holds all labels of the series that it selects from its blocks. The bucket loads only those in use.
+		req.SkipUploaded, req.SkipAbove = true, 0
+		recent, err = sel.stores.ingesters.Scan(sel.ctx, req)
+	}
 	if err != nil {
 		return sel.outage.ofIngesters(err)
 	}

@@ -245,3 +245,49 @@ func TestFloodBeyondAReadSparesGPUAlerts(t *testing.T) {
 		})
 	}
 }
+
+// A backlog of an hour has a flood on the GPUs 0 and 1 at its minute 30, when the GPU 1 fails too. The test runs alone,
+// because its server measures the heap of the process.
+func TestBacklogWithAFloodIsBilled(t *testing.T) {
+	for _, place := range []string{"head", "block"} {
+		t.Run(place, func(t *testing.T) {
+			s := newSimulation(t, 0, append(gpuModelFlags, "--memory.limit=256MiB", "--gpu.expiry=1h")...)
+			start := s.now.Add(-3 * time.Hour)
+			flood, end := start.Add(30*time.Minute), start.Add(time.Hour)
+			const util, fault = "DCGM_FI_DEV_GPU_UTIL", "DCGM_FI_DEV_ROW_REMAP_FAILURE"
+			selector := func(metric string, gpu int, pod, more string) string {
+				return fmt.Sprintf(`%s{Hostname="n",UUID="%d",namespace="team%[2]d",pod=%q,%s}`, metric, gpu, pod, more)
+			}
+			for gpu := range 3 {
+				s.sendSeries(pastSeries{selector(util, gpu, "real", ""), start, end.Add(time.Minute)})
+			}
+			sendZeros := func(from, to int) {
+				var zeros []pastSeries
+				for i := from; i < to; i++ {
+					gpu := i / 5500 // The GPU 0 fills the quota, which leaves the GPU 1 only its allowances.
+					for _, metric := range []string{util, fault} {
+						text := selector(metric, gpu, fmt.Sprint("junk", i), `zero="`+strings.Repeat("0", 2000)+`"`)
+						zeros = append(zeros, pastSeries{text, flood, flood.Add(time.Minute)})
+					}
+				}
+				s.sendSeries(zeros...)
+			}
+			sendZeros(0, 6000)
+			// It is neither among the first series nor among the last, by age or by labels.
+			s.sendSeries(pastSeries{selector(fault, 1, "junk6", ""), flood, flood.Add(time.Minute)})
+			sendZeros(6000, 7000)
+			if place == "block" {
+				require.NoError(t, s.server.ingester.Flush(t.Context()))
+			}
+			s.settle()
+
+			s.requireValues("3600", `sum(sum_over_time(varve:ledger_gpu_seconds{team="team2"}[1h]))`, end)
+			assert.Equal(t, "1 0 1", s.values("varve:gpu_healthy", flood))
+			assert.Empty(t, s.values(`count({__name__=~"varve:.*",workload=~"junk.*"})`, flood))
+			const thinned = `group(varve:gpu_model_failed_reads{error=~".*too many series.*"})`
+			for at, want := range map[time.Time]string{flood.Add(-time.Minute): "", flood: "1", end: ""} {
+				assert.Equal(t, want, s.values(thinned, at), at)
+			}
+		})
+	}
+}

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"slices"
 
+	stored "github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/gpu/source"
 )
 
@@ -11,6 +12,10 @@ import (
 // results, and the stages compare these series in pairs, so a runaway label would stall the model of the whole tenant.
 // The bound leaves room for 110 pods, a kubelet's default limit, on one GPU that is scraped twice.
 const MaxClaims = 256
+
+// maxThinnedClaims takes the place of MaxClaims in a read that has left out series. A GPU that fills its allowance,
+// which the replicas of an HA pair share, may have any number of further ones.
+const maxThinnedClaims = stored.SubjectAllowance/2 - 1
 
 // IsCrowded reports whether the GPU names too many workloads. Its labels then name none.
 func (o *observation) IsCrowded() bool { return o.ignoredClaims > 0 }
@@ -21,12 +26,20 @@ func (o *observation) limitClaims() {
 	source.SortRows(o.Info)
 	source.SortRows(o.Holds)
 	total := len(o.Info) + len(o.Holds)
-	if total <= MaxClaims {
+	if total <= maxThinnedClaims {
+		return
+	}
+	limit := MaxClaims
+	isThinned := func(r *source.Row) bool { return r.IsThinned }
+	if slices.ContainsFunc(o.Info, isThinned) || slices.ContainsFunc(o.Holds, isThinned) {
+		limit = maxThinnedClaims
+	}
+	if total <= limit {
 		return
 	}
 	o.Info = withoutRepeatedClaims(o.Info)
 	o.Holds = withoutRepeatedClaims(o.Holds)
-	if len(o.Info)+len(o.Holds) <= MaxClaims {
+	if len(o.Info)+len(o.Holds) <= limit {
 		return
 	}
 	o.ignoreClaims(total)

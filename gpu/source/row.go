@@ -23,6 +23,7 @@ type Row struct {
 	Points      []promql.FPoint // The samples from the current step on; see Advance.
 	Value       float64         // At the current step.
 	IsLastKnown bool            // The value is the last known one from a scheduler that no longer reports.
+	IsThinned   bool            // The read has left out series, maybe some of this row's subject.
 	feed        *feed           // Of a scheduler's row. It is nil if the row's target has no facts.
 }
 

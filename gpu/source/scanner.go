@@ -190,16 +190,6 @@ func (s *Scanner) readEach(
 // IsFlooded reports whether a read of the current run has left out series, because it had too many.
 func (s *Scanner) IsFlooded() bool { return len(s.thinned) > 0 }
 
-// CheckComplete fails if such a read is one that the model cannot do without.
-func (s *Scanner) CheckComplete() error {
-	for _, r := range s.thinned {
-		if !r.isOptional() {
-			return fmt.Errorf("read %s of source %s: %w", r.Field, r.Name, rules.ErrThinned)
-		}
-	}
-	return nil
-}
-
 func (r *Read) isOptional() bool { return r.Custom || r.Traits&isSignal != 0 }
 
 // startRun forgets what the last run has not used.
@@ -261,6 +251,9 @@ func (s *Scanner) readSteps(
 	}
 	if isThinned {
 		s.thinned = append(s.thinned, r)
+		for i := range t.rows {
+			t.rows[i].IsThinned = true
+		}
 		return append(t.finish(), r.failure(rules.ErrThinned, steps)...), nil
 	}
 	return t.finish(), nil

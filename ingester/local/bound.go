@@ -5,7 +5,9 @@ import (
 	"errors"
 	"slices"
 
+	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/storage"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/tsdb/index"
 
 	"github.com/varvedb/varve/blocks/source"
@@ -38,11 +40,29 @@ func (db DB) newThinnedSelection(ctx context.Context, req source.Request) *selec
 	return s
 }
 
-// admit applies the quota of a thinned selection.
-func (s *selection) admit(name source.Name, isZero bool) bool {
-	isAdmitted := s.quota.Admit(name.Get, name.Set.Key().Len(), isZero)
+// admit applies the quota of a thinned selection. It calls isZero only if the answer matters.
+func (s *selection) admit(name source.Name, isZero func() (bool, error)) (_ bool, err error) {
+	zero := false
+	if s.quota.IsFull() {
+		if zero, err = isZero(); err != nil {
+			return false, err
+		}
+	}
+	isAdmitted := s.quota.Admit(name.Get, name.Set.Key().Len(), zero)
 	s.thinned = s.thinned || !isAdmitted
-	return isAdmitted
+	return isAdmitted, nil
+}
+
+// endsWithZero reports whether the last sample within the bound, if any, is 0 or a stale marker. Later samples do not
+// count, so that a past step finds the same faults as it did when it was live.
+func (s *selection) endsWithZero() (bool, error) {
+	s.samples.Reset(s.chunks, s.req.Bound.Start, s.req.Bound.End)
+	s.iterator = s.samples.Iterator(s.iterator)
+	var last float64
+	for s.iterator.Next() == chunkenc.ValFloat {
+		_, last = s.iterator.At()
+	}
+	return last == 0 || value.IsStaleNaN(last), s.iterator.Err()
 }
 
 // selectThinned calls add for the series of the head that the quota admits. The oldest fill the quota, because they
@@ -67,37 +87,85 @@ func (s *selection) selectThinned(ctx context.Context, add func(*head.Series) bo
 			slices.Reverse(all[i:])
 			isReversed = true
 		}
-		if s.admit(all[i].Name(), all[i].IsZero()) && !add(all[i]) {
-			break
+		isAdmitted, err := s.admit(all[i].Name(), func() (bool, error) { return s.isZeroInHead(used, all[i]) })
+		if err != nil || (isAdmitted && !add(all[i])) {
+			return err
 		}
 	}
 	return nil
 }
 
-// admitFromBlock reports whether a thinned selection takes a block's piece of a series.
-func (s *selection) admitFromBlock(e entry) bool {
-	if s.byName != nil {
-		if _, isSelected := s.byName[s.identifier.NameKey(e.name)]; isSelected {
-			return true
-		}
+func (s *selection) isZeroInHead(view *head.View, series *head.Series) (_ bool, err error) {
+	bound := s.req.Bound
+	if last, _ := series.Last(); last <= bound.End && !series.IsZero() {
+		return false, nil
 	}
-	const isZero = true // The index has no values, and the other allowances are for the faults in the head.
-	return len(clip(e.chunks, s.req.Bound.Start, s.req.Bound.End)) > 0 && s.admit(e.name, isZero)
+	if s.chunks, err = view.AppendChunks(s.chunks[:0], series, bound.Start, bound.End); err != nil {
+		return false, err
+	}
+	return s.endsWithZero()
 }
 
-// thinCandidates bounds the work of a scan in a block, whose series are slow to decode. Beyond twice the series of a
-// quota, which churn alone does not reach, it goes by the postings, and takes only the allowance of each subject.
+// isZeroInBlock takes the chunks of a series that overlap the bound.
+func (s *selection) isZeroInBlock(b *blockReader, metas []chunkMeta) (_ bool, err error) {
+	if s.chunks, err = s.appendBlockChunks(s.chunks[:0], b, metas[len(metas)-1:]); err != nil {
+		return false, err
+	}
+	return s.endsWithZero()
+}
+
+// admitFromBlock reports whether a thinned selection takes a block's piece of a series.
+func (s *selection) admitFromBlock(b *blockReader, e entry) (bool, error) {
+	if s.byName != nil {
+		if _, isSelected := s.byName[s.identifier.NameKey(e.name)]; isSelected {
+			return true, nil
+		}
+	}
+	metas := clip(e.chunks, s.req.Bound.Start, s.req.Bound.End)
+	if len(metas) == 0 {
+		return false, nil
+	}
+	return s.admit(e.name, func() (bool, error) { return s.isZeroInBlock(b, metas) })
+}
+
+// thinCandidates bounds the labels that a scan decodes and caches in a block, which is slow. If there are more series
+// than a quota has room for, it leaves out those of other times, and a thinned scan takes only the allowances.
 func (s *selection) thinCandidates(ctx context.Context, b *blockReader, all index.Postings) (index.Postings, error) {
 	if !s.isBounded() {
 		return all, nil
 	}
-	limit := int(2 * s.db.BoundBytes / source.QuotaSeriesBytes)
+	limit := int(s.db.BoundBytes / source.QuotaSeriesBytes)
 	refs, err := index.ExpandPostings(all)
-	if err != nil || len(refs) <= limit {
+	switch {
+	case err != nil || len(refs) <= limit:
 		return index.NewListPostings(refs), err
+	case !b.times.Overlaps(head.Range{Min: s.req.Bound.Start, Max: s.req.Bound.End}):
+		return index.EmptyPostings(), nil
+	case s.quota != nil:
+		return s.takeAllowances(ctx, b, refs, 2*limit) // With its allowances, a quota has twice its size.
 	}
-	s.thinned = s.thinned || b.times.Overlaps(head.Range{Min: s.req.Bound.Start, Max: s.req.Bound.End})
 
+	var kept []storage.SeriesRef
+	for _, ref := range refs {
+		metas, err := s.readChunkMetas(b, ref)
+		if err != nil {
+			return nil, err
+		}
+		if len(clip(metas, s.req.Bound.Start, s.req.Bound.End)) > 0 {
+			kept = append(kept, ref)
+		}
+		if len(kept) > limit {
+			return nil, errOutgrown
+		}
+	}
+	return index.NewListPostings(kept), nil
+}
+
+// takeAllowances finds the subjects of refs by the postings, and returns up to about limit of their series.
+func (s *selection) takeAllowances(
+	ctx context.Context, b *blockReader, refs []storage.SeriesRef, limit int,
+) (index.Postings, error) {
+	s.thinned = true
 	var kept []storage.SeriesRef
 	for _, name := range s.req.Bound.Subjects {
 		values, err := b.index.LabelValues(ctx, name, nil)
@@ -110,8 +178,7 @@ func (s *selection) thinCandidates(ctx context.Context, b *blockReader, all inde
 				return nil, err
 			}
 			ofSubject := index.Intersect(withValue, index.NewListPostings(refs))
-			kept = take(kept, ofSubject, len(kept)+source.SubjectAllowance)
-			if err := ofSubject.Err(); err != nil {
+			if kept, err = s.takeAllowance(kept, b, ofSubject); err != nil {
 				return nil, err
 			}
 		}
@@ -121,4 +188,28 @@ func (s *selection) thinCandidates(ctx context.Context, b *blockReader, all inde
 	}
 	slices.Sort(kept)
 	return index.NewListPostings(kept), nil
+}
+
+// takeAllowance appends series of one subject. It goes through a flood of zeros to its end, which may hide a fault.
+func (s *selection) takeAllowance(
+	kept []storage.SeriesRef, b *blockReader, ofSubject index.Postings,
+) ([]storage.SeriesRef, error) {
+	taken := map[bool]int{} // By whether they are zero.
+	for taken[false] < source.SubjectAllowance && ofSubject.Next() {
+		metas, err := s.readChunkMetas(b, ofSubject.At())
+		if err != nil {
+			return nil, err
+		}
+		if metas = clip(metas, s.req.Bound.Start, s.req.Bound.End); len(metas) == 0 {
+			continue
+		}
+		isZero, err := s.isZeroInBlock(b, metas)
+		if err != nil {
+			return nil, err
+		}
+		if taken[isZero]++; taken[isZero] <= source.SubjectAllowance {
+			kept = append(kept, ofSubject.At())
+		}
+	}
+	return kept, ofSubject.Err()
 }

@@ -12,11 +12,13 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/tsdb/chunks"
 	"github.com/prometheus/prometheus/tsdb/index"
 
 	"github.com/varvedb/varve/blocks/dedup"
 	"github.com/varvedb/varve/blocks/encoding"
+	"github.com/varvedb/varve/blocks/replicas"
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/pkg/budget"
@@ -56,10 +58,17 @@ type selection struct {
 	quota   *source.Quota // Nil unless the scan is thinned.
 	thinned bool          // Series have been left out.
 
+	// Buffers for endsWithZero.
+	chunks   []replicas.Chunk
+	samples  replicas.Series
+	iterator chunkenc.Iterator
+
 	// Buffers for reading the index of a block.
 	builder labels.ScratchBuilder
 	symbols *labels.SymbolTable // Nil until a block needs it, because it is expensive to allocate.
+	text    int                 // The bytes of the labels that have been built with symbols.
 	metas   []chunks.Meta
+	compact []chunkMeta
 	encoded []byte
 }
 
@@ -204,6 +213,8 @@ func (s *selection) findInBlocks(ctx context.Context) error {
 const (
 	headSeriesBytes  = 192
 	blockSeriesBytes = 384
+	// usualLabelBytes is the text up to which a series of a block is assumed to share its labels with other metrics.
+	usualLabelBytes = 512
 )
 
 func (s *selection) reserve(bytes int) error {
@@ -337,7 +348,11 @@ func (s *selection) addRefs(
 				return fmt.Errorf("get series %d: %w", batch[i], err)
 			}
 		}
-		if err := s.reserve((len(s.pieces) - before) * blockSeriesBytes); err != nil {
+		bytes := 0
+		for _, p := range s.pieces[before:] { // They keep their labels in memory, even if the cache evicts them.
+			bytes += blockSeriesBytes + max(0, p.series.name.Set.Key().Len()-usualLabelBytes)
+		}
+		if err := s.reserve(bytes); err != nil {
 			return err
 		}
 	}
@@ -362,8 +377,13 @@ func (s *selection) addCandidate(
 	if !inShard || slices.ContainsFunc(filters, rejects) {
 		return nil
 	}
-	if len(clip(e.chunks, s.req.Start, s.req.End)) == 0 || (s.quota != nil && !s.admitFromBlock(e)) {
+	if len(clip(e.chunks, s.req.Start, s.req.End)) == 0 {
 		return nil
+	}
+	if s.quota != nil {
+		if isAdmitted, err := s.admitFromBlock(b, e); !isAdmitted {
+			return err
+		}
 	}
 	known := len(s.names)
 	s.add(e.name, piece{block: b, series: e.cachedSeries})
@@ -376,20 +396,33 @@ func (s *selection) addCandidate(
 // decode reads the entry of a series from the index and caches it. The result is zero if the block has no chunks to
 // offer.
 func (s *selection) decode(b *blockReader, ref storage.SeriesRef) (entry, error) {
-	if s.symbols == nil {
-		s.symbols = labels.NewSymbolTable()
-	}
-	if err := b.index.Series(ref, &s.builder, &s.metas); err != nil || len(s.metas) == 0 {
+	metas, err := s.readChunkMetas(b, ref)
+	if err != nil || len(metas) == 0 {
 		return entry{}, err
 	}
-	metas := make([]chunkMeta, len(s.metas))
-	for i, m := range s.metas {
-		metas[i] = chunkMeta{ref: uint64(m.Ref), mint: m.MinTime, maxt: m.MaxTime}
+	if s.symbols == nil || s.text > textPerSymbolTable {
+		s.symbols, s.text = labels.NewSymbolTable(), 0
 	}
 	// A block has given the builder its own symbol table, which would retain the labels until the block is deleted.
 	s.builder.SetSymbolTable(s.symbols)
 	s.encoded = series.AppendLabels(s.encoded[:0], s.builder.Labels())
-	return s.db.Cache.add(b.owner, ref, s.encoded, metas), nil
+	s.text += len(s.encoded)
+	return s.db.Cache.add(b.owner, ref, s.encoded, slices.Clone(metas)), nil
+}
+
+// textPerSymbolTable bounds the labels that a selection holds on to by decoding them. A table keeps all its strings.
+const textPerSymbolTable = 1 << 20
+
+// readChunkMetas returns the chunks of a series, which are valid until the next call. Its labels are in s.builder.
+func (s *selection) readChunkMetas(b *blockReader, ref storage.SeriesRef) ([]chunkMeta, error) {
+	if err := b.index.Series(ref, &s.builder, &s.metas); err != nil {
+		return nil, err
+	}
+	s.compact = s.compact[:0]
+	for _, m := range s.metas {
+		s.compact = append(s.compact, chunkMeta{ref: uint64(m.Ref), mint: m.MinTime, maxt: m.MaxTime})
+	}
+	return s.compact, nil
 }
 
 // clip returns those of the time-ordered chunks that overlap [mint, maxt].
