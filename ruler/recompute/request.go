@@ -128,7 +128,8 @@ func (d *DayResult) add(p Part, m Mode) {
 	}
 }
 
-// Day backfills a range within one day, up to the newest step that live evaluation has reached, and adds the outcome to res.
+// Day backfills a range within one day, up to the newest step that live evaluation has reached. It adds the outcome to
+// res.
 func (b *Backfill) Day(ctx context.Context, day block.TimeRange, res *DayResult) error {
 	reachesLive := false
 	for _, g := range b.groups {
