@@ -203,9 +203,9 @@ func TestConfigCheckWarnsOfLostInputs(t *testing.T) {
 	}
 }
 
-// An HA pair sends the five phases of 4,600 finished pods.
+// An HA pair sends the five phases of 4,600 finished pods. Like each test with a memory limit, this one runs alone,
+// because its server measures the heap of the process.
 func TestInputOfTheModelMayUseFreeMemory(t *testing.T) {
-	t.Parallel()
 	s := startGPUServer(t, "--memory.limit=512MiB")
 	for _, replica := range []string{"prometheus-k8s-0", "prometheus-k8s-1"} {
 		for _, phase := range []string{"Pending", "Running", "Succeeded", "Failed", "Unknown"} {
@@ -218,7 +218,6 @@ func TestInputOfTheModelMayUseFreeMemory(t *testing.T) {
 
 // The flood is larger than a read may be, and lies in the head or in a local block when a GPU fails.
 func TestFloodBeyondAReadSparesGPUAlerts(t *testing.T) {
-	t.Parallel()
 	for _, place := range []string{"head", "block"} {
 		t.Run(place, func(t *testing.T) {
 			s := startGPUServer(t, "--memory.limit=512MiB")
@@ -246,8 +245,7 @@ func TestFloodBeyondAReadSparesGPUAlerts(t *testing.T) {
 	}
 }
 
-// A backlog of an hour has a flood on the GPUs 0 and 1 at its minute 30, when the GPU 1 fails too. The test runs alone,
-// because its server measures the heap of the process.
+// A backlog of an hour has a flood on the GPUs 0 and 1 at its minute 30, when the GPU 1 fails too.
 func TestBacklogWithAFloodIsBilled(t *testing.T) {
 	for _, place := range []string{"head", "block"} {
 		t.Run(place, func(t *testing.T) {
