@@ -23,7 +23,10 @@ import (
 	"github.com/varvedb/varve/querier/internal/queriertest"
 )
 
-const temp, tempCelsius, fbTotal = "DCGM_FI_DEV_GPU_TEMP", "DCGM_FI_DEV_GPU_TEMP_CELSIUS", "DCGM_FI_DEV_FB_TOTAL"
+const (
+	temp, tempCelsius = "DCGM_FI_DEV_GPU_TEMP", "DCGM_FI_DEV_GPU_TEMP_CELSIUS"
+	unaliased         = "DCGM_FI_DEV_FB_USED_PERCENT"
+)
 
 // appendRenamedHosts appends a fleet whose exporters switch from Hostname to hostname at different times. If spelling
 // is set, it appends what queries in that spelling should see instead.
@@ -48,7 +51,7 @@ func appendRenamedHosts(t *testing.T, from, to int64, spelling string) func(stor
 					mustAppend(t, app, ls.Set(label, host.name).Labels(), at, v)
 				}
 				v := float64(10*int64(i) + at/minute%7)
-				for _, metric := range [][2]string{{temp, host.newMetric}, {fbTotal, fbTotal}} {
+				for _, metric := range [][2]string{{temp, host.newMetric}, {unaliased, unaliased}} {
 					if spelling != "" {
 						add(metric[0], spelling, v)
 						continue
@@ -110,7 +113,7 @@ func TestLabelAliasesMatchReference(t *testing.T) {
 	check := func(plan string, s *server, queries []string, evaluations ...evaluation) {
 		for spelling, reference := range references {
 			for _, text := range queries {
-				text = strings.NewReplacer("HOST", spelling, "TEMP", temp, "TOTAL", fbTotal).Replace(text)
+				text = strings.NewReplacer("HOST", spelling, "TEMP", temp, "TOTAL", unaliased).Replace(text)
 				for _, e := range subset(rng, evaluations, 2) {
 					q := corpusQuery{text: text}
 					if e.step == 0 {
@@ -152,21 +155,21 @@ func TestLabelAliases(t *testing.T) {
 		queriertest.Sample(at, 300, nil, power, "Hostname", "n1"),
 		// This metric is an alias of power.
 		queriertest.Sample(at, 100, nil, "DCGM_FI_DEV_BOARD_POWER_WATTS", "hostname", "n2"),
-		queriertest.Sample(at, 1, nil, fbTotal, "Hostname", "n1", "gpu", "1"),
-		queriertest.Sample(at, 2, nil, fbTotal, "hostname", "n2", "gpu", "2"),
-		queriertest.Sample(at, 3, nil, fbTotal, "Hostname", "pod", "hostname", "n3", "gpu", "3"),
+		queriertest.Sample(at, 1, nil, unaliased, "Hostname", "n1", "gpu", "1"),
+		queriertest.Sample(at, 2, nil, unaliased, "hostname", "n2", "gpu", "2"),
+		queriertest.Sample(at, 3, nil, unaliased, "Hostname", "pod", "hostname", "n3", "gpu", "3"),
 		queriertest.Sample(at, 4, nil, rule, "hostname", "n4"),
 	))
 	for query, want := range map[string]map[string]string{
 		`sum by (Hostname) (` + power + `)`:                {`{Hostname="n1"}`: "300", `{Hostname="n2"}`: "100"},
 		`sum by (hostname) (` + power + `{Hostname="n2"})`: {`{hostname="n2"}`: "100"},
-		`sum by (Hostname, hostname) (` + fbTotal + `)`: {
+		`sum by (Hostname, hostname) (` + unaliased + `)`: {
 			`{Hostname="n1", hostname="n1"}`: "1", `{Hostname="n2", hostname="n2"}`: "2",
 			`{Hostname="pod", hostname="n3"}`: "3",
 		},
 		`-` + power: {`{Hostname="n1"}`: "-300", `{hostname="n2"}`: "-100"},
-		`count(` + fbTotal + `{Hostname=~"n2|n3"})`: {`{}`: "1"},
-		`sum by (Hostname) (` + rule + `)`:          {`{}`: "4"},
+		`count(` + unaliased + `{Hostname=~"n2|n3"})`: {`{}`: "1"},
+		`sum by (Hostname) (` + rule + `)`:            {`{}`: "4"},
 	} {
 		require.Equal(t, want, s.Vector(query, at), query)
 	}
@@ -174,14 +177,15 @@ func TestLabelAliases(t *testing.T) {
 	get := func(path string, params ...string) queriertest.Response {
 		return s.Get("/api/v1/"+path, queriertest.RangeParams(base, at, params...))
 	}
-	n2 := fbTotal + `{Hostname="n2"}`
+	n2 := unaliased + `{Hostname="n2"}`
 	require.Equal(t, []string{"n1", "n2", "pod"}, get("label/Hostname/values").Strings(t))
 	require.Equal(t, []string{"n1", "n2"}, get("label/Hostname/values", "limit", "2").Strings(t))
-	require.Equal(t, []string{"n1", "n2", "n3"}, get("label/hostname/values", "match[]", fbTotal).Strings(t))
+	require.Equal(t, []string{"n1", "n2", "n3"}, get("label/hostname/values", "match[]", unaliased).Strings(t))
 	require.Equal(t, []string{"n2"}, get("label/Hostname/values", "match[]", n2).Strings(t))
 	require.Equal(t, []string{"2"}, get("label/gpu/values", "match[]", n2).Strings(t))
 	require.Equal(t, []string{"__name__", "gpu", "hostname"}, get("labels", "match[]", n2).Strings(t))
-	require.JSONEq(t, `[{"__name__":"`+fbTotal+`","Hostname":"n2","gpu":"2"}]`, string(get("series", "match[]", n2).Data))
+	require.JSONEq(t, `[{"__name__":"`+unaliased+`","Hostname":"n2","gpu":"2"}]`,
+		string(get("series", "match[]", n2).Data))
 
 	require.Empty(t, s.Vector(n2, at, "aliases", "false"))
 	require.Empty(t, get("label/gpu/values", "match[]", n2, "aliases", "false").Strings(t))

@@ -20,7 +20,7 @@ type exporter struct {
 
 // appendTo scrapes a minute before each step of a panel, and exactly at it.
 func (e exporter) appendTo(t *testing.T, app storage.AppenderV2, node int) {
-	for _, metric := range []string{e.metric, fbTotal} {
+	for _, metric := range []string{e.metric, unaliased} {
 		ls := labelSet(append([]string{"__name__", metric, "UUID", fmt.Sprint(node)}, e.labels...)...)
 		for step := 2 * hour; step < threeDays; step += 2 * hour {
 			for _, at := range []int64{step - minute, step} {
@@ -102,7 +102,7 @@ func TestProjectionsOfMixedExporters(t *testing.T) {
 					hosts = append(hosts, "hostname")
 				}
 				for _, host := range hosts {
-					expand := strings.NewReplacer("HOST", host, "UTIL", util, "RATIO", utilRatio, "TOTAL", fbTotal)
+					expand := strings.NewReplacer("HOST", host, "UTIL", util, "RATIO", utilRatio, "TOTAL", unaliased)
 					query := expand.Replace(template)
 					// The reference result comes from raw samples, and so do the steps that are not projected.
 					streamed := s.panel("/api/v1/query_range", query, "max_source_resolution", "0s").Body

@@ -15,8 +15,8 @@ func DCGM() []Pair {
 	return pairs
 }
 
-// dcgmRenames returns the renames of dcgm-exporter 4.9 and of DCGM 4.6, followed by those of the lower-case names of
-// dcgm-exporter 1.x.
+// dcgmRenames returns the renames of dcgm-exporter 4.9 and 4.10 and of DCGM 4.6, followed by those of the lower-case
+// names of dcgm-exporter 1.x.
 func dcgmRenames() []Pair {
 	const dev, prof, link = "DCGM_FI_DEV_", "DCGM_FI_PROF_", "DCGM_FI_DEV_NVLINK_"
 	return []Pair{
@@ -47,6 +47,30 @@ func dcgmRenames() []Pair {
 		{Name: prof + "DRAM_UTIL_RATIO", Alias: prof + "DRAM_ACTIVE", Factor: 1},
 		{Name: prof + "SM_UTIL_RATIO", Alias: prof + "SM_ACTIVE", Factor: 1},
 		{Name: dev + "GPU_THERMAL_THROTTLE_SECONDS_TOTAL", Alias: dev + "THERMAL_VIOLATION", Factor: 1e-9},
+		{Name: dev + "GPU_POWER_THROTTLE_SECONDS_TOTAL", Alias: dev + "POWER_VIOLATION", Factor: 1e-9},
+		{Name: dev + "GPU_SYNC_BOOST_THROTTLE_SECONDS_TOTAL", Alias: dev + "SYNC_BOOST_VIOLATION", Factor: 1e-9},
+		{Name: dev + "GPU_LIMIT_THROTTLE_SECONDS_TOTAL", Alias: dev + "BOARD_LIMIT_VIOLATION", Factor: 1e-9},
+		{Name: dev + "GPU_LOW_UTIL_THROTTLE_SECONDS_TOTAL", Alias: dev + "LOW_UTIL_VIOLATION", Factor: 1e-9},
+		{Name: dev + "GPU_RELIABILITY_THROTTLE_SECONDS_TOTAL", Alias: dev + "RELIABILITY_VIOLATION", Factor: 1e-9},
+		{Name: dev + "GPU_APP_THROTTLE_SECONDS_TOTAL", Alias: dev + "TOTAL_APP_CLOCKS_VIOLATION", Factor: 1e-9},
+		{Name: dev + "GPU_BASE_THROTTLE_SECONDS_TOTAL", Alias: dev + "TOTAL_BASE_CLOCKS_VIOLATION", Factor: 1e-9},
+		{Name: dev + "VIDEO_CLOCK_HERTZ", Alias: dev + "VIDEO_CLOCK", Factor: 1e6},
+		{Name: dev + "SM_APP_CLOCK_HERTZ", Alias: dev + "APP_SM_CLOCK", Factor: 1e6},
+		{Name: dev + "MEMORY_APP_CLOCK_HERTZ", Alias: dev + "APP_MEM_CLOCK", Factor: 1e6},
+		{Name: dev + "SM_MAX_CLOCK_HERTZ", Alias: dev + "MAX_SM_CLOCK", Factor: 1e6},
+		{Name: dev + "MEMORY_MAX_CLOCK_HERTZ", Alias: dev + "MAX_MEM_CLOCK", Factor: 1e6},
+		{Name: dev + "VIDEO_MAX_CLOCK_HERTZ", Alias: dev + "MAX_VIDEO_CLOCK", Factor: 1e6},
+		{Name: dev + "FAN_SPEED_RATIO", Alias: dev + "FAN_SPEED", Factor: 1e-2},
+		{Name: dev + "FB_CAPACITY_BYTES", Alias: dev + "FB_TOTAL", Factor: 1 << 20},
+		{Name: dev + "BAR1_CAPACITY_BYTES", Alias: dev + "BAR1_TOTAL", Factor: 1 << 20},
+		{Name: dev + "BAR1_USED_BYTES", Alias: dev + "BAR1_USED", Factor: 1 << 20},
+		{Name: dev + "BAR1_FREE_BYTES", Alias: dev + "BAR1_FREE", Factor: 1 << 20},
+
+		// dcgm-exporter 4.10 renamed these.
+		{Name: prof + "PCIE_TX_BYTES_PER_SECOND", Alias: prof + "PCIE_TX_BYTES", Factor: 1},
+		{Name: prof + "PCIE_RX_BYTES_PER_SECOND", Alias: prof + "PCIE_RX_BYTES", Factor: 1},
+		{Name: prof + "NVLINK_TX_BYTES_PER_SECOND", Alias: prof + "NVLINK_TX_BYTES", Factor: 1},
+		{Name: prof + "NVLINK_RX_BYTES_PER_SECOND", Alias: prof + "NVLINK_RX_BYTES", Factor: 1},
 
 		// In dcgm_fields.h of DCGM 4.6, both names stand for one field.
 		{Name: dev + "GPU_MAX_OP_TEMP_CELSIUS", Alias: dev + "GPU_MAX_OP_TEMP", Factor: 1},
@@ -64,6 +88,23 @@ func dcgmRenames() []Pair {
 		{Name: link + "RECOVERY_ERROR_TOTAL", Alias: link + "RECOVERY_ERROR_COUNT_TOTAL", Factor: 1},
 		{Name: link + "REPLAY_ERROR_TOTAL", Alias: link + "REPLAY_ERROR_COUNT_TOTAL", Factor: 1},
 		{Name: dev + "BOARD_POWER_LIMIT_REQUESTED_WATTS", Alias: dev + "POWER_MGMT_LIMIT", Factor: 1},
+		{Name: dev + "BOARD_POWER_LIMIT_ENFORCED_WATTS", Alias: dev + "ENFORCED_POWER_LIMIT", Factor: 1},
+		{Name: dev + "GPU_TEMP_MARGIN_CELSIUS", Alias: dev + "GPU_TEMP_LIMIT", Factor: 1},
+		{Name: dev + "GPU_TEMP_SLOWDOWN_CELSIUS", Alias: dev + "SLOWDOWN_TEMP", Factor: 1},
+		{Name: dev + "GPU_TEMP_SHUTDOWN_CELSIUS", Alias: dev + "SHUTDOWN_TEMP", Factor: 1},
+		{Name: dev + "GPU_PSTATE", Alias: dev + "PSTATE", Factor: 1},
+		{Name: dev + "PCIE_CORRECTABLE_ERROR_TOTAL", Alias: dev + "PCIE_COUNT_CORRECTABLE_ERRORS", Factor: 1},
+		{Name: dev + "PAGE_RETIRED_SBE_TOTAL", Alias: dev + "RETIRED_SBE", Factor: 1},
+		{Name: dev + "PAGE_RETIRED_DBE_TOTAL", Alias: dev + "RETIRED_DBE", Factor: 1},
+		{Name: dev + "PAGE_RETIRED_PENDING", Alias: dev + "RETIRED_PENDING", Factor: 1},
+		{Name: link + "CRC_ERROR_TOTAL", Alias: link + "ERROR_DL_CRC", Factor: 1},
+		{Name: link + "RECOVERY_TOTAL", Alias: link + "ERROR_DL_RECOVERY", Factor: 1},
+		{Name: link + "REPLAY_TOTAL", Alias: link + "ERROR_DL_REPLAY", Factor: 1},
+		{Name: link + "RECOVERY_EVENT_TOTAL", Alias: link + "COUNT_LINK_RECOVERY_EVENTS", Factor: 1},
+		{Name: prof + "SM_OCCUPANCY_RATIO", Alias: prof + "SM_OCCUPANCY", Factor: 1},
+		{Name: prof + "FP64_UTIL_RATIO", Alias: prof + "PIPE_FP64_ACTIVE", Factor: 1},
+		{Name: prof + "FP32_UTIL_RATIO", Alias: prof + "PIPE_FP32_ACTIVE", Factor: 1},
+		{Name: prof + "FP16_UTIL_RATIO", Alias: prof + "PIPE_FP16_ACTIVE", Factor: 1},
 
 		// This field was renamed earlier, but many counters files still have its old name.
 		{Name: dev + "CLOCKS_EVENT_REASONS", Alias: dev + "CLOCK_THROTTLE_REASONS", Factor: 1},

@@ -27,7 +27,7 @@ func factor(tab *alias.Table, name, other string) float64 {
 	return math.NaN()
 }
 
-// The cases cover every metric that dcgm-exporter 4.9 renamed.
+// gpu/testdata/releases covers the other renames, with a page of each release.
 func TestDCGMAliases(t *testing.T) {
 	const dev, prof = "DCGM_FI_DEV_", "DCGM_FI_PROF_"
 	tab := table(t, "dcgm")
@@ -68,7 +68,7 @@ func TestDCGMAliases(t *testing.T) {
 		require.InEpsilon(t, c.before, c.after*factor(tab, c.old, c.renamed), 1e-15, "%s as %s", c.renamed, c.old)
 	}
 	require.Empty(t, tab.Aliases("up"))
-	require.Empty(t, tab.Aliases(dev+"FB_TOTAL"))
+	require.Empty(t, tab.Aliases(dev+"PCIE_LINK_WIDTH"))
 }
 
 func TestCustomAliases(t *testing.T) {
