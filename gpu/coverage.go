@@ -96,7 +96,7 @@ func (d *doctor) checkAlerts(s *source.Source, devices []*inventory.Device) {
 			continue
 		}
 		status := need.status
-		lacks, enable := s.Supply(need.oneOf)
+		lacks, enable := advise(s, need.oneOf, lacking, status)
 		if f := need.oneOf[0]; f == needRack || f == needWorkload || f == needWhole {
 			lacks = []string{string(f)}
 		}
@@ -123,6 +123,26 @@ func (d *doctor) checkAlerts(s *source.Source, devices []*inventory.Device) {
 	if len(lines) > 0 && s.Enable.Line != "" {
 		d.report(strings.Join(slices.Compact(lines), "\n"), "%s:", s.Enable.Where)
 	}
+}
+
+// advise returns the metrics that would give some GPUs one of the fields, and the lines that enable them. Pasting the
+// lines must be safe, but dcgm-exporter 4.10 does not start if two different lines name one field. So a line that the
+// configuration has by default is only a comment, and is left out if its metric is normally absent.
+func advise(s *source.Source, oneOf fields, devices []*inventory.Device, status string) (names, lines []string) {
+	var models []string
+	for _, g := range devices {
+		models = append(models, g.Model)
+	}
+	for _, m := range s.Supply(oneOf, sortedSet(models)) {
+		names = append(names, m.Name)
+		switch {
+		case !m.IsDefault:
+			lines = append(lines, m.Line)
+		case status != unconfirmed:
+			lines = append(lines, "# Only if you have removed this default: "+m.Line)
+		}
+	}
+	return slices.Compact(names), lines
 }
 
 // lacking returns the GPUs that have none of the fields, and whether some node does not even export one.

@@ -234,6 +234,9 @@ func (d *doctor) checkExporter(from source.Reader, rows []*source.Row) {
 			}
 			// If two GPUs report the same ID, the model may know this one by its TwinID.
 			for _, id := range []string{found.ID, found.TwinID(d.cfg)} {
+				if g := devices[id]; g == nil || !r.Suits(g.Model) {
+					continue
+				}
 				key := gpuField{id, r.Field}
 				d.exported[key] = true
 				d.has[key] = d.has[key] || isUsable

@@ -39,7 +39,10 @@ type Source struct {
 		Host, Device, Port, Rack, CDU, Loop, Replica, Engine   []string
 	}
 	Fields map[Field][]metric
-	Enable struct{ Where, Line string }
+	Enable struct {
+		Where, Line string
+		Defaults    pattern // The metrics that the exporter's default configuration enables.
+	}
 
 	IDsMayRepeat          bool    `yaml:"ids_may_repeat"`
 	PlaceholderIDs        pattern `yaml:"placeholder_ids"`
@@ -75,6 +78,8 @@ type metric struct {
 	Per      []string // The labels that tell the parts of a total apart. Series that agree in them count once.
 	OnlyNew  bool     `yaml:"only_new"` // The statement counts only if its node was once seen without the statement.
 	Optional bool     // The doctor does not ask for the metric, because enabling it is not safe everywhere.
+	Model    pattern  // The GPUs for which the doctor asks for the metric; see Source.suits.
+	Help     string   // Describes the metric in the line that enables it.
 }
 
 func (m metric) isCounter(f Field) bool { return Traits[f]&isCounter != 0 || m.Function == rate }
@@ -488,24 +493,4 @@ func (s *Source) labelNames(cfg Config) []string {
 		l.ID, l.Index, l.Slot, l.Model, l.Partition, l.Profile, l.XID, l.Check, l.Job, l.Pod, l.Namespace,
 		l.Kind, l.Resource, l.Driver, l.Serial, l.State, l.Slice, s.statedLabels(cfg), s.reasonLabels(),
 	)
-}
-
-// Supply returns the metrics that would supply some fields, and the lines that enable them.
-func (s *Source) Supply(wanted []Field) (names, lines []string) {
-	for _, f := range wanted {
-		for _, m := range s.Fields[f] {
-			if m.Optional {
-				continue
-			}
-			name := m.Selector[0].Value
-			kind := "gauge"
-			if m.isCounter(f) {
-				kind = "counter"
-			}
-			fill := strings.NewReplacer("$metric", name, "$METRIC", strings.ToUpper(name), "$type", kind)
-			names = append(names, name)
-			lines = append(lines, fill.Replace(s.Enable.Line))
-		}
-	}
-	return names, lines
 }
