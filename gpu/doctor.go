@@ -128,7 +128,7 @@ func (m *Model) Diagnose(ctx context.Context, query rules.QueryFunc, at time.Tim
 	}
 
 	// These checks need the points of all steps, so they come before the model, which consumes them.
-	rows := slices.Collect(in.Rows)
+	rows := slices.DeleteFunc(slices.Collect(in.Rows), (*source.Row).IsEvidence) // It repeats other rows.
 	d.checkRanges(slices.Concat(rows, signals), d.checkUnits(rows))
 	d.checkScrapes(rows)
 

@@ -51,6 +51,11 @@ func (q *Querier) evaluate(ctx context.Context, query rules.Query) (promql.Matri
 	}
 	defer memory.Close()
 
+	if query.EveryReplica {
+		opts := requestOptions(ctx)
+		opts.NoDedup = true
+		ctx = WithRequestOptions(ctx, opts)
+	}
 	engine := q.engine // A copy, so these settings apply to this query alone.
 	// The engine wraps the storage of each selector, so query.Exec must not wrap it too.
 	engine.wrap = query.Wrap

@@ -57,6 +57,9 @@ const (
 	sinceLastStep Function = "since_last_step" // The last value since the previous step, even of an ended series.
 	recentMinimum Function = "recent_minimum"
 	stepIncrease  Function = "step_increase" // It is negative at a counter reset.
+	// These two read the samples since the previous step, of each HA replica; see evidence.go.
+	stepMaximum Function = "step_maximum"
+	stepChanges Function = "step_changes"
 	// The rates of a histogram. The inputs are its native series, and the sum and count of its classic series.
 	sumRate   Function = "sum_rate"
 	countRate Function = "count_rate"
@@ -126,6 +129,10 @@ func (s Scan) Expr(interval int64) string {
 		expr = fmt.Sprintf("last_over_time(%s[%s])", input, model.Duration(s.window+Lookback+s.ahead))
 	case sinceLastStep:
 		expr = fmt.Sprintf("last_over_time(%s[%dms])", input, interval)
+	case stepMaximum:
+		expr = fmt.Sprintf("max_over_time(%s[%dms])", input, interval)
+	case stepChanges:
+		expr = fmt.Sprintf("changes(%s[%dms])", input, interval)
 	case stepIncrease:
 		expr = fmt.Sprintf("last_over_time(%s[%s]) - last_over_time(%[1]s[%[2]s] offset %[3]dms)",
 			input, model.Duration(Lookback), interval)

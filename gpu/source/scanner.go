@@ -83,7 +83,7 @@ func (s *Scanner) ReadFields(
 			if wanted != AnyTrait && r.Traits&wanted == 0 {
 				return nil, nil
 			}
-			return s.read(ctx, query, r, steps, nil)
+			return s.readField(ctx, query, r, steps)
 		})
 		if err != nil {
 			return err
@@ -114,11 +114,16 @@ func (s *Scanner) ReadFields(
 			return nil, err
 		}
 		in.tables = append(in.tables, presence)
-		if !slices.ContainsFunc(presence, func(r Row) bool { return r.ShowsGPU() }) {
+		reads := reader.Reads
+		switch {
+		case slices.ContainsFunc(presence, func(r Row) bool { return r.ShowsGPU() }):
+			in.HasGPUs = true
+		case hasInventory: // The exporter's last GPUs may have fallen silent since the previous step.
+			reads = slices.DeleteFunc(slices.Clone(reads), func(r *Read) bool { return !r.hasEvidence() })
+		default:
 			continue
 		}
-		in.HasGPUs = true
-		if err := readAll(reader.Reads); err != nil {
+		if err := readAll(reads); err != nil {
 			return nil, err
 		}
 	}
@@ -217,6 +222,7 @@ func (s *Scanner) readSteps(
 		sc = sc.acrossRenames(r.Schema)
 	}
 	q := rules.Query{Expr: sc.Expr(steps.Interval), Steps: steps, Lookback: Lookback}
+	q.EveryReplica = sc.function == stepMaximum || sc.function == stepChanges
 	// Descriptions are read ahead of the steps; table.finish moves the points back.
 	q.Steps.Start += r.Scan.ahead.Milliseconds()
 	q.Steps.End += r.Scan.ahead.Milliseconds()
@@ -405,6 +411,7 @@ func (t *table) Retract(from int64) {
 }
 
 // finish converts the rows to the steps and the unit of their field, and merges those that have the same label set.
+// Evidence stays apart, because the larger of two XIDs need not be the worse.
 func (t *table) finish() []Row {
 	merged := t.rows[:0]
 	for _, r := range t.rows {
@@ -415,7 +422,7 @@ func (t *table) finish() []Row {
 		}
 		// rowIndex is a field of the shared label set, and finds its earlier row without a map. It may be left over
 		// from another table, so it counts only if the row there does have this set.
-		if i := r.rowIndex; i < len(merged) && merged[i].LabelSet == r.LabelSet {
+		if i := r.rowIndex; i < len(merged) && merged[i].LabelSet == r.LabelSet && !r.IsEvidence() {
 			merged[i].Points = maxPoints(merged[i].Points, r.Points)
 			continue
 		}

@@ -15,6 +15,9 @@ const positive = math.SmallestNonzeroFloat64
 // MaxRatio is the highest reading. It is above 1, because a ratio of sampled hardware counters can overshoot.
 const MaxRatio = 1.1
 
+// MaxWatts is the highest reading of power.
+const MaxWatts = 1e4
+
 // units has the ranges of fields by the end of their names. The first match counts. The bounds are far beyond current
 // hardware, but exclude the sentinels for an unknown value, such as -1, 65535 W or 2^64 - 1 errors.
 var units = []struct {
@@ -22,7 +25,7 @@ var units = []struct {
 	span
 }{
 	{"_ratio", span{0, MaxRatio}},
-	{"_watts", span{positive, 1e4}},
+	{"_watts", span{positive, MaxWatts}},
 	{"_joules_total", span{0, 5e12}}, // 10 kW for 15 years. It is 0 after a reset; see Device.updateVitals.
 	{"_hertz", span{1e5, 1e10}},
 	{"_headroom_celsius", span{-250, 250}},

@@ -57,6 +57,8 @@ type Query struct {
 	Lookback time.Duration
 	// Internal exempts a query that Varve has written from the tenant's maximum query length.
 	Internal bool
+	// EveryReplica returns the series of each HA replica, instead of deduplicating them.
+	EveryReplica bool
 	// OnAnnotations, if set, receives the warnings and infos of the query.
 	OnAnnotations func(annotations.Annotations)
 	// Sink is set by Into. A QueryFunc may pass series to it instead of returning them.

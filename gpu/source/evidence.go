@@ -1,0 +1,134 @@
+package source
+
+import (
+	"context"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+	"github.com/prometheus/prometheus/promql"
+
+	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// A step reads the current sample of each series, from one HA replica. That shows a state, but misses an error that
+// another has overwritten, or that only one replica saw before the node died. So errors and faults are also read as
+// evidence: the samples of all replicas since the previous step.
+
+// evidenceFields leaves out the counters of recent errors, whose current sample includes all earlier ones, and the
+// state of row remapping, which outlasts a reboot. Each field costs a scan at every step.
+var evidenceFields = []Field{
+	FieldXID, FieldUnhealthy, FieldFailedCheck, "uncorrected_ecc_errors", "power_brake", "hardware_slowdown",
+}
+
+// sampleSlot is the time in which a series has at most one sample.
+const sampleSlot = time.Second
+
+// IsEvidence reports whether the read's values are samples since the previous step. A label set can have several rows.
+func (r *Read) IsEvidence() bool { return r.Scan.function == stepMaximum }
+
+// hasEvidence excludes a read with a function, which has its own window.
+func (r *Read) hasEvidence() bool { return r.Function == "" && slices.Contains(evidenceFields, r.Field) }
+
+// readField returns the rows of a read, followed by its evidence.
+func (s *Scanner) readField(ctx context.Context, query rules.QueryFunc, r *Read, steps rules.Steps) ([]Row, error) {
+	rows, err := s.read(ctx, query, r, steps, nil)
+	if err != nil || !r.hasEvidence() || hasFailed(rows) {
+		return rows, err
+	}
+	evidence, err := s.readEvidence(ctx, query, r, steps)
+	if len(evidence) == 0 {
+		return rows, err
+	}
+	return slices.Concat(rows, evidence), err
+}
+
+func hasFailed(rows []Row) bool { return len(rows) > 0 && rows[len(rows)-1].Field == FieldFailedRead }
+
+// readEvidence reads the largest sample of each series and step. If that can hide another one, it looks closer at the
+// few steps in which a series has changed.
+func (s *Scanner) readEvidence(ctx context.Context, query rules.QueryFunc, r *Read, steps rules.Steps) ([]Row, error) {
+	rows, err := s.read(ctx, query, r.with(stepMaximum), steps, nil)
+	if err != nil || hasFailed(rows) {
+		return rows, err
+	}
+	var suspects *labels.Matcher
+	if strings.HasPrefix(string(r.If), ">") { // The rows have every series that has met the condition.
+		if isCode := r.Field == FieldXID && len(r.Labels.XID) == 0; !isCode || len(rows) == 0 {
+			return rows, nil
+		}
+		suspects = targetsOf(rows)
+	}
+
+	changes := r.with(stepChanges)
+	changes.Scan.bits, changes.Scan.condition = 0, isPositive
+	changed, err := s.read(ctx, query, changes, steps, suspects)
+	if err != nil || hasFailed(changed) {
+		return slices.Concat(rows, changed[max(0, len(changed)-1):]), err // Keep the row of the failure.
+	}
+	suspects = targetsOf(changed)
+	for _, at := range timesOf(changed) {
+		samples, err := s.readSamples(ctx, query, r, at, steps.Interval, suspects)
+		if err != nil {
+			return nil, err
+		}
+		rows = append(rows, samples...)
+	}
+	return rows, nil
+}
+
+// readSamples returns a row for each value that a series has had in the interval that ends with a step.
+func (s *Scanner) readSamples(
+	ctx context.Context, query rules.QueryFunc, r *Read, at, interval int64, only *labels.Matcher,
+) ([]Row, error) {
+	slot := sampleSlot.Milliseconds()
+	slots := rules.Steps{Start: at - (interval-1)/slot*slot, End: at, Interval: slot}
+	found, err := s.read(ctx, query, r.with(stepMaximum), slots, only)
+	var rows []Row
+	for _, row := range found {
+		for _, p := range slices.CompactFunc(row.Points, func(p, q promql.FPoint) bool { return p.F == q.F }) {
+			row.Points = []promql.FPoint{{T: at, F: p.F}}
+			rows = append(rows, row)
+		}
+	}
+	return rows, err
+}
+
+// with returns a copy of the read whose scan has another function.
+func (r *Read) with(f Function) *Read {
+	clone := *r
+	clone.Scan.function = f
+	return &clone
+}
+
+// maxTargetBytes bounds the pattern that selects some scrape targets. It holds several hundred addresses.
+const maxTargetBytes = 8 << 10
+
+// targetsOf returns a matcher for the scrape targets of some rows, or nil for all targets.
+func targetsOf(rows []Row) *labels.Matcher {
+	targets := map[string]bool{}
+	for _, r := range rows {
+		targets[r.Get(model.InstanceLabel)] = true
+	}
+	pattern := series.AnyOf(slices.Sorted(maps.Keys(targets)))
+	if len(pattern) > maxTargetBytes {
+		return nil
+	}
+	// The matcher is only printed, so its pattern need not be compiled.
+	return &labels.Matcher{Type: labels.MatchRegexp, Name: model.InstanceLabel, Value: pattern}
+}
+
+// timesOf returns the sorted steps at which any row has a value.
+func timesOf(rows []Row) (times []int64) {
+	for _, r := range rows {
+		for _, p := range r.Points {
+			times = append(times, p.T)
+		}
+	}
+	slices.Sort(times)
+	return slices.Compact(times)
+}
