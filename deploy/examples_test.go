@@ -130,12 +130,12 @@ func TestSlurmJobInfoVariants(t *testing.T) {
 		{
 			name: "indexes with a gap", capture: "ordinary", file: "scontrol-details.txt",
 			pattern: `IDX:0-3`, replacement: "IDX:0,9-11",
-			want: []string{`slurm_job_gpus{job_id="5",node="gpu11",indexes="0,9,10,11"} 4`},
+			want: []string{`slurm_job_gpus{job_id="5",node="gpu11",indexes="0,9,10,11",gpu_type="h100"} 4`},
 		},
 		{
 			name: "GPUs without device files", capture: "ordinary", file: "scontrol-details.txt",
 			pattern: `:4\(IDX:0-3\)`, replacement: "(CNT:4)",
-			want: []string{`slurm_job_gpus{job_id="5",node="gpu11"} 4`},
+			want: []string{`slurm_job_gpus{job_id="5",node="gpu11",gpu_type="h100"} 4`},
 		},
 		{
 			name: "shards in later versions", capture: "ordinary", file: "scontrol-details.txt",

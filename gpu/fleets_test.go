@@ -299,8 +299,8 @@ var fleetCases = []struct {
 			DCGM_FI_PROF_GR_ENGINE_ACTIVE{H100,GPU_I_ID="7",namespace="ml",pod="asr-00003-deployment-6c8d9f7b54-wq2lp"} 0
 			DCGM_FI_DEV_GPU_TEMP{H100,GPU_I_ID="8"} 40
 			DCGM_FI_PROF_GR_ENGINE_ACTIVE{H100,GPU_I_ID="8"} 0`,
-		// One of seven slices has 60/7 seconds of each step, which the ledger rounds to 549/64; see quantum.
-		ledger: map[string]float64{"idle/ml/asr-00003-deployment": 85.78125, "free//": 514.21875},
+		// One of seven slices has 60/7 seconds of each step, which the ledger rounds up or down to 1/64.
+		ledger: map[string]float64{"idle/ml/asr-00003-deployment": 85.703125, "free//": 514.296875},
 		holds:  []string{"absent(varve:gpu_memory_used_bytes)"},
 	},
 	// After a line that the source of Kaiwo quotes.

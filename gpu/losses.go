@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
 
 	"github.com/varvedb/varve/gpu/source"
@@ -71,12 +72,22 @@ func lossOf(reader source.Reader, reason series.Reason, lost []string) Loss {
 		l.Alerts = append(l.Alerts, alertsThatNeed(r.Field)...)
 		if r == reader.Presence {
 			l.ImpliesGPUs = true
-			l.HidesGPUs = len(names) == len(r.Scan.Inputs)
+			l.HidesGPUs = !showsEveryGPU(r, lost)
 		}
 	}
 	l.Metrics = sortedSet(l.Metrics)
 	l.Alerts = sortedSet(l.Alerts)
 	return l
+}
+
+// showsEveryGPU reports whether a presence read has a metric left that is not only for partitions.
+func showsEveryGPU(presence *source.Read, lost []string) bool {
+	needsPartition := func(m *labels.Matcher) bool {
+		return slices.Contains(presence.Labels.Partition, m.Name) && !m.Matches("")
+	}
+	return slices.ContainsFunc(presence.Scan.Inputs, func(input rules.Selector) bool {
+		return !slices.Contains(lost, input[0].Value) && !slices.ContainsFunc(input, needsPartition)
+	})
 }
 
 // Examples names the first few metrics, as in "a, b, c and 2 more".

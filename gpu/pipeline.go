@@ -97,7 +97,7 @@ func (p *pipeline) runStep(at int64, in *source.Input, decided decisions, out *o
 		Departed: p.inventory.Departed, Allocation: p.allocation, Activity: p.activity, Signals: p.signals.Faults,
 		Verdicts: decided.verdicts,
 	}, out)
-	holdings := ledger.Run(p.allocation.GPUs, p.activity, p.failures, out)
+	holdings := ledger.Run(p.allocation, p.activity, p.failures, out)
 	p.runs.Run(run.Input{Holdings: holdings, Hosts: p.allocation.Hosts, Progress: p.progress, Failures: p.failures}, out)
 
 	for _, r := range p.step.FailedReads {

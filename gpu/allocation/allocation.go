@@ -1,7 +1,8 @@
 // Package allocation is the stage of the GPU model that knows who holds what, and which nodes are in service.
 //
-// The scheduler says who pays. Where it states that a workload has some whole GPUs of a node, that amount holds, and
-// the exporter's labels only choose which GPUs those are. A workload that only an exporter names holds what is left.
+// The scheduler says who pays. Where it states that a workload has some GPUs or MIG instances of a node, that amount
+// holds, and the exporter only chooses which ones those are. What no exporter shows is Unplaced. A workload that only
+// an exporter names holds what is left.
 package allocation
 
 import (
@@ -73,10 +74,13 @@ func (d *GPU) IsHeldBy(j Job) bool {
 type Tracker struct {
 	GPUs  []*GPU // In the order of the GPU inventory.
 	Hosts map[source.NodeKey]*Host
+	// Unplaced is worked out again at each step.
+	Unplaced []Unplaced
 
 	step       *source.Step
 	byID       map[string]*GPU
 	hostOfFact map[source.NodeKey]*Host // By the names that the facts of schedulers have for the nodes.
+	unseen     map[source.NodeKey]*Host // Likewise, for the nodes that have no GPU in the GPU inventory.
 	clusters   []string                 // Up to two of the clusters that have GPUs.
 	jobHosts   map[jobHostKey]int64     // The last step at which each set of pods ran a job.
 }
@@ -113,6 +117,7 @@ func (t *Tracker) Run(devices []*inventory.Device, hasFailed func(*GPU) bool, ou
 	for _, h := range t.Hosts {
 		t.findJobHosts(h)
 	}
+	t.findUnseenHosts()
 	for _, h := range t.Hosts {
 		t.allocate(h)
 		if !h.Ready && !h.Down { // No scheduler reports the node's state.
@@ -120,6 +125,7 @@ func (t *Tracker) Run(devices []*inventory.Device, hasFailed func(*GPU) bool, ou
 		}
 		t.withdraw(h)
 	}
+	t.findUnplaced()
 	t.findKnownOwnership()
 	t.findOmitted(hasFailed)
 

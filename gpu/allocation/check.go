@@ -9,7 +9,7 @@ import (
 	"github.com/varvedb/varve/gpu/source"
 )
 
-// Some allocations cannot be booked, such as those on a node without an exporter. So each step compares the leases with
+// Some allocations cannot be booked, such as shares of an unknown size. So each step compares what is held with
 // the scheduler's own figures. A demand is a scheduler's series that says that a workload needs GPUs.
 
 // CheckSeconds holds the GPU-seconds of one step that the label "check" compares, once for each "side". An hour
@@ -42,18 +42,15 @@ type reconciler struct {
 	tracker     *Tracker
 	step        *source.Step
 	comparisons []Comparison
-
-	unseen map[source.NodeKey]*Host // Like hostOfFact, for the nodes that have no GPU in the GPU inventory.
 }
 
 // Reconcile returns the comparisons of the current step.
 func (t *Tracker) Reconcile() []Comparison {
-	c := &reconciler{tracker: t, step: t.step, unseen: map[source.NodeKey]*Host{}}
+	c := &reconciler{tracker: t, step: t.step}
 	for _, h := range t.Hosts {
 		c.compareCapacity(h)
 	}
-	c.findUnseenHosts()
-	for _, h := range c.unseen {
+	for _, h := range t.unseen {
 		c.compareCapacity(h)
 	}
 	for _, w := range c.allocations() {
@@ -62,36 +59,9 @@ func (t *Tracker) Reconcile() []Comparison {
 	return c.comparisons
 }
 
-// clusterOf is like Tracker.clusterOf. If no GPU has a cluster, they are also compared with a scheduler that names one
-// but has other names for their nodes.
-func (c *reconciler) clusterOf(r *source.Row) string {
-	if slices.Equal(c.tracker.clusters, []string{""}) {
-		return ""
-	}
-	return c.tracker.clusterOf(r)
-}
-
-// findUnseenHosts describes the nodes that a scheduler lists, but that have no GPU in the GPU inventory.
-func (c *reconciler) findUnseenHosts() {
-	factsOf := map[source.NodeKey][]*source.Row{}
-	for _, facts := range c.step.NodeFacts {
-		for _, r := range facts {
-			if key := c.step.NodeOfFact(r); c.hostOf(key) == nil {
-				factsOf[key] = append(factsOf[key], r)
-			}
-		}
-	}
-	for key, facts := range factsOf {
-		h := &Host{NodeKey: source.NodeKey{Cluster: c.clusterOf(facts[0]), Node: key.Node}}
-		// The node has no state from the previous step, hence the empty host.
-		c.tracker.applyFacts(h, facts, &Host{})
-		c.unseen[key] = h
-	}
-}
-
 // hostOf returns the node that a scheduler names, or nil.
 func (c *reconciler) hostOf(key source.NodeKey) *Host {
-	return cmp.Or(c.tracker.hostOfFact[key], c.unseen[key])
+	return cmp.Or(c.tracker.hostOfFact[key], c.tracker.unseen[key])
 }
 
 // countsWholeGPUs reports whether the scheduler appears to count physical GPUs on a node, not time slices or
@@ -178,17 +148,18 @@ func (c *reconciler) allocations() map[allocationKey]*allocation {
 			a := of(node.Cluster, workload)
 			a.demand = r
 			a.addHost(c.hostOf(node))
-			if r.Field == source.FieldRequest {
+			if r.Field == source.FieldRequest && requestedProfile(r) == anyProfile {
 				a.requested += r.Value
 			}
-			hasDemands[class{c.clusterOf(r), workload.IsJob()}] = true
+			hasDemands[class{c.tracker.clusterOfUnseen(r), workload.IsJob()}] = true
 		}
 	}
 
 	// The ledger's side: the leases that were confirmed at this step.
 	for _, d := range c.tracker.GPUs {
 		for _, l := range d.Leases {
-			if l.Confirmed != c.step.Time {
+			hasUnknownSize := len(d.Holders) > 0 && len(d.Usages) == 0
+			if l.Confirmed != c.step.Time || hasUnknownSize {
 				continue
 			}
 			// Usually, both sides have the same name for the cluster. That spares a search of a large job's rows.
@@ -209,6 +180,9 @@ func (c *reconciler) allocations() map[allocationKey]*allocation {
 			}
 		}
 	}
+	for _, u := range c.tracker.Unplaced {
+		of(c.step.ClusterOf(u.row), u.Key).held += u.units
+	}
 	return all
 }
 
@@ -220,7 +194,8 @@ func (c *reconciler) compareAllocation(a *allocation) {
 		if a.demand == nil { // Its only demand is from the time when it was queued.
 			return
 		}
-		h = &Host{NodeKey: source.NodeKey{Cluster: c.clusterOf(a.demand)}, schedulerSilent: a.demand.IsLastKnown}
+		anywhere := source.NodeKey{Cluster: c.tracker.clusterOfUnseen(a.demand)}
+		h = &Host{NodeKey: anywhere, schedulerSilent: a.demand.IsLastKnown}
 	}
 	if h.isExempt(a.workload) {
 		return

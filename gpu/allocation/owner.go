@@ -1,6 +1,7 @@
 package allocation
 
 import (
+	"cmp"
 	"maps"
 	"slices"
 
@@ -45,8 +46,9 @@ func (t *Tracker) findJobHosts(h *Host) {
 			runsJobs = runsJobs || (r.Claims().Job != "" && d.Current(r))
 		}
 	}
+	size := cmp.Or(len(h.GPUs), int(source.Known(h.capacity, 0)), 1)
 	for _, q := range h.requests {
-		if runsJobs && !q.Workload.IsJob() && q.gpus >= len(h.GPUs) {
+		if runsJobs && !q.Workload.IsJob() && q.gpus >= size {
 			t.jobHosts[jobHostKey{h.Cluster, q.row.Claims().Stem()}] = t.step.Time
 		}
 	}
@@ -157,13 +159,21 @@ func (t *Tracker) findHolders(d *GPU) {
 			add(r)
 		}
 	}
-	// A partition that uses more memory than an idle one is taken, even if nothing says by whom.
+	if slices.ContainsFunc(d.Holders, func(o Holder) bool { return o.Row.Partition == "" }) { // It has all partitions.
+		return
+	}
 	for _, r := range d.PartReadings {
-		isPartitionMemory := r.Field == source.FieldMemoryUsed && r.Partition != ""
-		if isPartitionMemory && r.IdlePartitionBytes > 0 && r.Value > r.IdlePartitionBytes {
+		if showsTakenPartition(r) {
 			d.Holders = addHolder(d.Holders, &Owner{}, r)
 		}
 	}
+}
+
+// showsTakenPartition reports whether a partition uses more memory than an idle one. It is then taken, even if nothing
+// says by whom.
+func showsTakenPartition(r *source.Row) bool {
+	isPartitionMemory := r.Field == source.FieldMemoryUsed && r.Partition != ""
+	return isPartitionMemory && r.IdlePartitionBytes > 0 && r.Value > r.IdlePartitionBytes
 }
 
 // hasLeft reports whether a pod or job has ended, although an exporter names it.

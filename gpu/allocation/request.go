@@ -14,7 +14,11 @@ type Request struct {
 	row      *source.Row
 	Workload source.WorkloadKey // Unlike the row, the key is still valid at the next step.
 	gpus     int
+	profiles []string // One for each MIG instance that it has besides.
 }
+
+// maxRequest bounds the amount of one row, which may be any number.
+const maxRequest = 256
 
 func (h *Host) addRequest(r *source.Row) {
 	key := r.Claims().Key()
@@ -27,7 +31,12 @@ func (h *Host) addRequest(r *source.Row) {
 		h.requestOf[key] = i
 		h.requests = append(h.requests, Request{row: r, Workload: key})
 	}
-	h.requests[i].gpus += int(min(math.Ceil(r.Value), float64(len(h.GPUs))))
+	q, amount := &h.requests[i], int(max(0, min(math.Ceil(r.Value), maxRequest)))
+	if profile := requestedProfile(r); profile != anyProfile {
+		q.profiles = append(q.profiles, slices.Repeat([]string{profile}, amount)...)
+	} else {
+		q.gpus += amount
+	}
 }
 
 func (h *Host) hasRequest(key source.WorkloadKey) bool {
@@ -54,6 +63,7 @@ func (t *Tracker) allocate(h *Host) {
 	}
 	for _, q := range h.requests {
 		h.trim(q)
+		t.dropMisfits(h, q)
 	}
 	for _, d := range h.GPUs {
 		t.unshare(d)
@@ -69,7 +79,7 @@ func (t *Tracker) allocate(h *Host) {
 	for _, q := range h.requests {
 		// On a node that shares its GPUs, q.gpus counts slices, which may all be on one GPU.
 		named := t.countNamed(h, q)
-		isShort := named == 0 || (named < q.gpus && !h.IsSliced)
+		isShort := named == 0 || (named < min(q.gpus, len(h.GPUs)) && !h.IsSliced)
 		if isShort && !h.hasJustEnded(q.Workload) {
 			h.Unnamed = append(h.Unnamed, q)
 		}
@@ -80,6 +90,7 @@ func (t *Tracker) allocate(h *Host) {
 	for _, q := range h.Unnamed {
 		t.fill(h, q)
 	}
+	t.fillInstances(h)
 	for _, d := range h.GPUs {
 		if d.Reporting(t.step.Time) && len(d.Holders) == 0 {
 			d.keepOwnersWhileBusy()
@@ -223,6 +234,9 @@ func (t *Tracker) countNamed(h *Host, q Request) (n int) {
 		return len(h.GPUs)
 	}
 	for _, d := range h.GPUs {
+		if hasBothKinds := q.gpus > 0 && len(q.profiles) > 0; hasBothKinds && !d.IsWhole() {
+			continue
+		}
 		// The holder is then a job inside the pod, or is unnamed because the pod only reserves the GPU.
 		namesPod := func(o Holder) bool { return !q.Workload.IsJob() && o.Row.Claims().Pod == c.Pod }
 		if d.isHeldBy(q.Workload) || slices.ContainsFunc(d.Holders, namesPod) {
@@ -280,10 +294,14 @@ func (t *Tracker) canTake(q Request, d *GPU) bool {
 	return d.IsWhole() && !slices.ContainsFunc(d.Holders, stays)
 }
 
-func (t *Tracker) grant(q Request, d *GPU) {
+// leaseByRequest returns a workload's lease on a GPU that the exporter does not name it on. last may be nil.
+func (t *Tracker) leaseByRequest(q Request, d *GPU, last *Lease) Lease {
 	o := t.ownerOf(d, q.row)
 	next := Lease{basis: byRequest, Confirmed: t.step.Time, scheduled: true, Share: 1}
-	if last := d.lease(q.Workload); last != nil {
+	if t.step.IsReservation(q.Workload.Namespace) {
+		o = &Owner{}
+	}
+	if last != nil {
 		// The exporter may have known more about the workload. Otherwise the scheduler's latest description counts.
 		next.wasLabeled = last.wasLabeled || last.basis != byRequest
 		lostDescription := last.described && !o.described
@@ -292,12 +310,17 @@ func (t *Tracker) grant(q Request, d *GPU) {
 			o = last.Owner
 		}
 	}
+	next.Owner = o
+	return next
+}
+
+func (t *Tracker) grant(q Request, d *GPU) {
+	next := t.leaseByRequest(q, d, d.lease(q.Workload))
 	d.overrule(func(source.WorkloadKey) bool { return true })
-	if o.IsNamed() {
-		next.Owner = o
+	if next.IsNamed() {
 		d.Leases = append(d.Leases[:0], next)
 	}
 	if d.Reporting(t.step.Time) {
-		d.Holders = []Holder{{Owner: o, Row: q.row}}
+		d.Holders = []Holder{{Owner: next.Owner, Row: q.row}}
 	}
 }

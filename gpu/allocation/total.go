@@ -3,6 +3,7 @@ package allocation
 import (
 	"cmp"
 	"math"
+	"slices"
 
 	"github.com/varvedb/varve/gpu/output"
 	"github.com/varvedb/varve/gpu/source"
@@ -24,29 +25,98 @@ var statesOfTotals = map[source.Field]string{
 	source.FieldTotalClaimed: "allocated", source.FieldTotalQueued: "queued",
 }
 
-// recordSchedulerTotals adds up the first metric of each field that a cluster has.
-func (t *Tracker) recordSchedulerTotals(out *output.Writer) {
-	type total struct {
-		cluster, scheduler string
-		field              source.Field
-	}
-	type part struct {
-		total
-		name, queue string
-	}
+// total identifies one of a scheduler's totals. The GPUs of a queue and those of waiting pods are two, which add up.
+type total struct {
+	cluster, scheduler string
+	field              source.Field
+	isOfWaitingPods    bool
+}
+
+// part is a term of a total.
+type part struct {
+	total
+	name, queue string
+}
+
+// findParts returns the parts of the first metric that a cluster has for each total.
+func (t *Tracker) findParts() map[part]float64 {
 	firstRead := map[total]*source.Read{}
 	parts := map[part]float64{}
+	var gated []part
 	for _, r := range t.step.Totals {
-		key := total{t.clusterOf(r), cmp.Or(r.Scheduler, r.Kind), r.Field}
-		if first := firstRead[key]; (first == nil || first == r.Read) && t.countsTowardTotal(r) {
-			firstRead[key] = r.Read
-			p := part{total: key, name: r.Part()}
-			if r.Field == source.FieldQuota || r.Field == source.FieldQuotaSlices {
-				p.queue = r.First(r.Labels.Queue)
-			}
-			parts[p] = max(parts[p], r.Value)
+		key := total{cluster: t.clusterOf(r), scheduler: cmp.Or(r.Scheduler, r.Kind), field: r.Field}
+		key.isOfWaitingPods = r.Field == source.FieldTotalQueued && r.IsPerPod()
+		if first := firstRead[key]; (first != nil && first != r.Read) || !t.countsTowardTotal(r) {
+			continue
+		}
+		firstRead[key] = r.Read
+		p := part{total: key, name: r.Part()}
+		if r.Field == source.FieldQuota || r.Field == source.FieldQuotaSlices || r.Field == source.FieldTotalQueued {
+			p.queue = r.First(r.Labels.Queue)
+		}
+		parts[p] = max(parts[p], r.Value)
+		if key.isOfWaitingPods && t.isGated(r) {
+			gated = append(gated, p)
 		}
 	}
+	for _, p := range gated {
+		ofQueues := p.total
+		ofQueues.isOfWaitingPods = false
+		if firstRead[ofQueues] != nil {
+			delete(parts, p)
+		}
+	}
+	return parts
+}
+
+func (t *Tracker) isGated(r *source.Row) bool {
+	states := t.step.InCluster(t.step.Pending[r.Claims().Key()], t.step.ClusterOf(r))
+	return slices.ContainsFunc(states, func(s *source.Row) bool { return s.Field == source.FieldWorkloadGated })
+}
+
+// dropManagers removes what a manager, such as that of MultiKueue, repeats of its workers. A manager is a cluster
+// without GPUs that has a queue of the same name as a cluster with GPUs. It has no quota of its own, and keeps only the
+// queued GPUs that it has yet to pass on.
+func (t *Tracker) dropManagers(parts map[part]float64) {
+	hasGPUs := map[string]bool{}
+	for key := range t.Hosts {
+		hasGPUs[key.Cluster] = true
+	}
+	for p, v := range parts {
+		if p.field == source.FieldTotalCapacity && v > 0 {
+			hasGPUs[p.cluster] = true
+		}
+	}
+	// Workers differ in their flavors, which are among the parts of a quota.
+	anywhere := func(p part) part {
+		p.cluster = ""
+		if p.field != source.FieldTotalQueued {
+			p.field, p.name = source.FieldQuota, ""
+		}
+		return p
+	}
+	ofWorkers := map[part]float64{}
+	for p, v := range parts {
+		if p.queue != "" && hasGPUs[p.cluster] {
+			ofWorkers[anywhere(p)] += v
+		}
+	}
+	for p, v := range parts {
+		passedOn, hasWorkers := ofWorkers[anywhere(p)]
+		switch {
+		case hasGPUs[p.cluster] || !hasWorkers:
+		case p.field == source.FieldTotalQueued:
+			parts[p] = max(0, v-passedOn)
+		default:
+			delete(parts, p)
+		}
+	}
+}
+
+// recordSchedulerTotals adds up the parts of each total.
+func (t *Tracker) recordSchedulerTotals(out *output.Writer) {
+	parts := t.findParts()
+	t.dropManagers(parts)
 	for p, v := range parts {
 		switch p.field {
 		case source.FieldQuota:

@@ -132,10 +132,11 @@ func TestErrorsOfNodesDoNotCancel(t *testing.T) {
 	for _, id := range []string{"a", "b"} {
 		s.expose(all, 90, `DCGM_FI_DEV_GPU_UTIL{UUID=%q, Hostname="n1", namespace="ml", pod="n1"}`, id)
 	}
-	for _, node := range []string{"n1", "n2"} { // The first has a GPU too many, and the second no exporter.
+	// The first node has a GPU too many. The second has time slices and no exporter, so their size is unknown.
+	for node, resource := range map[string]string{"n1": "nvidia_com_gpu", "n2": "nvidia_com_gpu_shared"} {
 		const pod = `namespace="ml", pod=%[1]q`
 		s.expose(all, 1, `kube_pod_status_phase{phase="Running", `+pod+"}", node)
-		s.expose(all, 1, `kube_pod_container_resource_requests{resource="nvidia_com_gpu", node=%q, `+pod+"}", node)
+		s.expose(all, 1, `kube_pod_container_resource_requests{node=%q, resource=%q, `+pod+"}", node, resource)
 	}
 	s.record(all.Start, all.End, testStep)
 	// The first pod holds only the GPU that it has requested, so nothing makes up for the second pod's.

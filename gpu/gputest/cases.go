@@ -63,7 +63,8 @@ func (c *testCase) run(m *gpu.Model) string {
 		lines = append(lines, "alerts: "+alerts)
 	}
 
-	assert.Empty(t, o.Spans("sum by (uuid) ("+ledger.GPUSeconds+") != 60"), "%s: a GPU's time must add up", c.pos)
+	ofGPUs := ledger.GPUSeconds + `{uuid!=""}`
+	assert.Empty(t, o.Spans("sum by (uuid) ("+ofGPUs+") != 60"), "%s: a GPU's time must add up", c.pos)
 	assert.Empty(t, o.Spans(ledger.GPUSeconds+`{state="blocked"} unless on (failure) `+failure.MetricRecords),
 		"%s: only an open failure may block", c.pos)
 	o.checkRuns(c.pos)

@@ -174,6 +174,19 @@ func (c *testCase) addToNode(verb, node string, args []string) {
 			c.series(args[2:], `DCGM_FI_DEV_%s{UUID=%q, Hostname=%q, gpu="%d", modelName="H100"}`,
 				args[1], gpuUUID(node, i), node, i)
 		}
+	case "instance":
+		index, id, _ := strings.Cut(args[1], ".")
+		activity := c.number(args[4])
+		for owner := range strings.SplitSeq(args[3], ",") {
+			ls := fmt.Sprintf(`{UUID=%q, Hostname=%q, gpu=%q, modelName="H100", GPU_I_ID=%q, GPU_I_PROFILE=%q, %s}`,
+				gpuUUID(node, int(c.number(index))), node, index, id, args[2], OwnerLabels(strings.TrimPrefix(owner, "-")))
+			c.series([]string{args[0] + "=" + args[4]}, "DCGM_FI_PROF_GR_ENGINE_ACTIVE%s", ls)
+			c.series([]string{fmt.Sprint(args[0], "=", 10+9000*activity)}, "DCGM_FI_DEV_FB_USED%s", ls)
+			for _, field := range args[5:] {
+				name, v, _ := strings.Cut(field, "=")
+				c.series([]string{args[0] + "=" + v}, "DCGM_FI_DEV_%s%s", name, ls)
+			}
+		}
 	case "port-down":
 		c.series(except("4", "1", args), `node_infiniband_state_id{node=%q, device="mlx5_0"}`, node)
 	case "node":

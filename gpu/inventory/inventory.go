@@ -94,6 +94,7 @@ func (t *Tracker) Observe(at int64, in *source.Input) {
 	t.step.Advance(at, in, t.observeDevice)
 	t.limitNewcomers(t.Devices[known:])
 	for _, d := range t.Devices {
+		d.findOtherClaims()
 		d.limitClaims()
 	}
 	t.limitSharers()

@@ -2,6 +2,7 @@ package inventory
 
 import (
 	"math"
+	"slices"
 
 	"github.com/varvedb/varve/gpu/source"
 )
@@ -40,7 +41,25 @@ func (d *Device) IsWhole() bool {
 			return false
 		}
 	}
-	return true
+	isOfPart := func(r *source.Row) bool { return r.Field != source.FieldHolder && d.ShareOf(r) != 1 }
+	return !slices.ContainsFunc(d.Holds, isOfPart)
+}
+
+// findOtherClaims adds to Holds the readings that name a workload on a partition, or on the whole GPU, for which no
+// presence row names one. Presence rows come first, because their timestamps tell a current label from an old one.
+func (o *observation) findOtherClaims() {
+	namesWorkload := func(r *source.Row) bool { return r.Claims().Key().Name != "" }
+	isNamed := map[string]bool{} // By partition.
+	for _, r := range o.Info {
+		if namesWorkload(r) {
+			isNamed[r.Partition] = true
+		}
+	}
+	for _, r := range o.fields {
+		if namesWorkload(r) && r.IsCurrentReading() && !isNamed[r.Partition] {
+			o.Holds = append(o.Holds, r)
+		}
+	}
 }
 
 // UnseenShare returns the fraction of a GPU that belongs to partitions that its exporter omits.

@@ -65,8 +65,9 @@ func (h *Holding) IsStalled() bool { return h.Stalled > 0 && h.Busy == 0 }
 // Holdings has all named workloads with a GPU.
 type Holdings map[allocation.Workload]*Holding
 
-func (all Holdings) add(d *allocation.GPU, e entry, seconds float64) {
-	key := d.JobOf(e.owner).Workload()
+// add returns the holding to which it has added an entry.
+func (all Holdings) add(node source.NodeKey, model string, e entry, seconds float64) *Holding {
+	key := allocation.Job{Cluster: node.Cluster, PeerGroup: e.owner.Peers}.Workload()
 	h := all[key]
 	if h == nil {
 		h = &Holding{
@@ -76,7 +77,7 @@ func (all Holdings) add(d *allocation.GPU, e entry, seconds float64) {
 		all[key] = h
 	}
 	h.Holders[e.owner.Key] = true
-	h.Nodes[d.Node] = true
+	h.Nodes[node.Node] = true
 	// The choice of one failure and owner must not depend on the order of the GPUs.
 	h.Failure = max(h.Failure, e.failure)
 	if e.owner.Key.Name < h.Owner.Key.Name {
@@ -84,7 +85,7 @@ func (all Holdings) add(d *allocation.GPU, e entry, seconds float64) {
 	}
 
 	if e.isBilled() {
-		h.Billed[d.Model] += seconds
+		h.Billed[model] += seconds
 	}
 	switch e.state {
 	case Idle:
@@ -96,6 +97,6 @@ func (all Holdings) add(d *allocation.GPU, e entry, seconds float64) {
 	default:
 		h.Busy += seconds
 		h.LooksHung = h.LooksHung || e.looksHung
-		h.Clocks.add(d)
 	}
+	return h
 }

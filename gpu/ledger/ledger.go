@@ -6,6 +6,7 @@ package ledger
 import (
 	"cmp"
 	"math"
+	"slices"
 
 	"github.com/varvedb/varve/gpu/activity"
 	"github.com/varvedb/varve/gpu/allocation"
@@ -65,12 +66,25 @@ const (
 )
 
 // Unobserved is the value of the ledger's label "ownership" for the time of a GPU that is only thought to go on as
-// before, because its exporter is silent, or to be busy, because it has no utilization.
+// before, because its exporter is silent, or to be busy, because it has no utilization or no exporter.
 const Unobserved = "unobserved"
 
 // quantum is the unit of the ledger in seconds. Its multiples are exact in binary and in decimal, so the shares of a
 // GPU add up to exactly 3,600 seconds an hour, in any order and in any tool.
 const quantum = 1.0 / 64
+
+// roundingPhase returns the fraction of a quantum that a step adds to its amounts before it rounds them down. With a
+// fixed fraction, a share would be rounded in the same direction at every step. The steps of an hour have evenly spaced
+// phases, so a constant share is off by less than one quantum in that hour. From hour to hour, the phases move by the
+// golden ratio, so those errors cancel out too. The arguments are in milliseconds.
+func roundingPhase(at, interval int64) float64 {
+	const hour = 3600_000
+	const stride = 37 // It shuffles the phases, for the sake of short workloads. It shares no factor with an hour.
+	start := at - interval
+	_, shift := math.Modf(float64(start/hour+1) * math.Phi)
+	_, phase := math.Modf((float64(start*stride%hour) + float64(shift*float64(interval))) / hour)
+	return phase
+}
 
 // entry is a part of one GPU's time.
 type entry struct {
@@ -86,25 +100,36 @@ type entry struct {
 
 func (e entry) isBilled() bool { return e.state == Busy || e.state == Idle || e.state == Stalled }
 
+// byOwner puts the entries without an owner last.
+func byOwner(a, b entry) int {
+	if a.owner == nil || b.owner == nil {
+		return allocation.TrueFirst(a.owner != nil, b.owner != nil)
+	}
+	x, y := a.owner.Key, b.owner.Key
+	return cmp.Or(cmp.Compare(x.Namespace, y.Namespace), cmp.Compare(x.Name, y.Name))
+}
+
 // ledger records the entries of one step.
 type ledger struct {
 	out      *output.Writer
 	activity *activity.Tracker
 	failures *failure.Tracker
 	seconds  float64 // The length of the step.
+	phase    float64 // See roundingPhase.
 	entries  []entry // The entries of the current GPU.
 	labels   []string
 	holdings Holdings
 }
 
 // Run books the current step of all GPUs, and returns what each workload has held.
-func Run(gpus []*allocation.GPU, tasks *activity.Tracker, failures *failure.Tracker, out *output.Writer) Holdings {
+func Run(held *allocation.Tracker, tasks *activity.Tracker, failures *failure.Tracker, out *output.Writer) Holdings {
 	l := &ledger{
 		out: out, activity: tasks, failures: failures, seconds: source.Seconds(out.Steps.Interval), holdings: Holdings{},
+		phase: roundingPhase(out.Time, out.Steps.Interval),
 	}
 	out.AddTotal(RecordedSeconds, l.seconds)
-	usage := newUsageRecorder(gpus, out)
-	for _, d := range gpus {
+	usage := newUsageRecorder(held.GPUs, out)
+	for _, d := range held.GPUs {
 		out.Begin(d.Location())
 		impact := failures.ImpactOn(d)
 		l.entries = l.entries[:0]
@@ -120,7 +145,28 @@ func Run(gpus []*allocation.GPU, tasks *activity.Tracker, failures *failure.Trac
 			l.recordExporterOnly(d.Host)
 		}
 	}
+	for _, u := range held.Unplaced {
+		l.bookUnplaced(u)
+	}
 	return l.holdings
+}
+
+// bookUnplaced records time that a team pays for, although no GPU of the GPU inventory has it. Its series lack the
+// labels of a GPU.
+func (l *ledger) bookUnplaced(u allocation.Unplaced) {
+	if l.failures.IsBlocked(u.Job()) {
+		return
+	}
+	seconds := l.secondsOf(u.GPUs)
+	l.labels = append(l.labels[:0], "cluster", u.Cluster, "rack", u.Rack, "node", u.Node, "model", u.Model,
+		"state", Busy, "ownership", Unobserved)
+	l.out.AddTotal(GPUSeconds, seconds, u.AppendWorkloadLabels(l.labels)...)
+	l.holdings.add(u.NodeKey, u.Model, entry{state: Busy, owner: u.Owner}, seconds)
+}
+
+// secondsOf returns the GPU-seconds that an amount of GPUs has in the step, in whole quanta.
+func (l *ledger) secondsOf(gpus float64) float64 {
+	return math.Floor(gpus*l.seconds/quantum+l.phase) * quantum
 }
 
 func (l *ledger) recordExporterOnly(h *allocation.Host) {
@@ -271,13 +317,16 @@ func (l *ledger) markUnavailable(d *allocation.GPU, impact failure.Impact) {
 
 // bookAll records the entries of a GPU.
 func (l *ledger) bookAll(d *allocation.GPU) {
+	if len(d.Leases) > 1 { // The rounding depends on the order, which a restart changes.
+		slices.SortStableFunc(l.entries, byOwner)
+	}
 	total := 0.0
 	booked := 0.0
 	for i, e := range l.entries {
 		// Rounding the running total, rather than each entry, keeps the sum exact. A seventh of a minute rounds to
 		// 549 quanta, and seven of those would exceed the minute's 3,840.
 		total += e.share
-		upTo := min(l.seconds, math.Round(total*l.seconds/quantum)*quantum)
+		upTo := min(l.seconds, l.secondsOf(total))
 		if i == len(l.entries)-1 {
 			upTo = l.seconds
 		}
@@ -308,7 +357,9 @@ func (l *ledger) book(d *allocation.GPU, e entry, seconds, joules float64) {
 		"failed_node", e.failedNode, "failure", e.failure)
 	if e.owner != nil && e.owner.IsNamed() {
 		l.labels = e.owner.AppendWorkloadLabels(l.labels)
-		l.holdings.add(d, e, seconds)
+		if h := l.holdings.add(d.Host.NodeKey, d.Model, e, seconds); e.state == Busy || e.state == Unknown {
+			h.Clocks.add(d)
+		}
 	} else if l.needsOwner(d, e) {
 		l.out.AddTotal(NodeUnownedSeconds, seconds, "cluster", d.Cluster, "node", d.Node, "state", e.state,
 			"ownership", ownership)

@@ -42,6 +42,7 @@ const (
 	fieldListTime        Field = "list_timestamp_seconds"
 	fieldScrapeTime      Field = "scrape_timestamp_seconds"
 	fieldWorkloadPending Field = "workload_pending"
+	FieldWorkloadGated   Field = "workload_gated"
 
 	FieldTotalCapacity  Field = "scheduler_capacity_gpus"
 	FieldTotalAllocated Field = "scheduler_allocated_gpus"
@@ -160,6 +161,7 @@ var Traits = map[Field]Trait{
 	fieldListTime:        schedulerFact | ListsNodes | ofNoNode,
 	fieldScrapeTime:      schedulerFact | ofNoNode,
 	fieldWorkloadPending: ofScheduler | IsFault | isTotal,
+	FieldWorkloadGated:   ofScheduler | IsFault | isTotal,
 
 	FieldTotalCapacity:  ofScheduler | isTotal,
 	FieldTotalAllocated: ofScheduler | isTotal,

@@ -27,6 +27,7 @@ type Step struct {
 	ExporterPods       map[TargetKey]bool
 	FailedReads        []*Row // The rows of FieldFailedRead.
 
+	readers []Reader
 	targets map[instanceKey][]*Row
 	feeds   map[feedKey]*feed
 	sites   map[labels.Label]bool // See findSites.
@@ -41,7 +42,7 @@ type Step struct {
 
 // NewStep returns the state before the first step.
 func NewStep(cfg Config, readers []Reader) *Step {
-	return &Step{Config: cfg, Thresholds: thresholdsOf(readers), feeds: map[feedKey]*feed{}}
+	return &Step{Config: cfg, Thresholds: thresholdsOf(readers), readers: readers, feeds: map[feedKey]*feed{}}
 }
 
 // Length returns the time between steps in milliseconds.
@@ -123,7 +124,7 @@ func (s *Step) indexRow(r *Row) {
 	switch key := r.subject(); {
 	case r.Traits&isTime != 0:
 		s.Times[key] = append(s.Times[key], r)
-	case r.Field == fieldWorkloadPending:
+	case r.Field == fieldWorkloadPending, r.Field == FieldWorkloadGated:
 		s.Pending[key] = append(s.Pending[key], r)
 	case r.Traits&isTotal != 0:
 		s.Totals = append(s.Totals, r)

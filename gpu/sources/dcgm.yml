@@ -2,7 +2,13 @@
 source: dcgm
 exporter: dcgm-exporter
 vendor: nvidia
-presence: [DCGM_FI_DEV_GPU_TEMP, DCGM_FI_DEV_GPU_UTIL, DCGM_FI_DEV_POWER_USAGE]
+presence:
+  - DCGM_FI_DEV_GPU_TEMP
+  - DCGM_FI_DEV_GPU_UTIL
+  # Since release 4.9, only memory and profiling series show the MIG instances of a GPU.
+  - DCGM_FI_DEV_FB_USED{GPU_I_ID!=""}
+  - DCGM_FI_PROF_GR_ENGINE_ACTIVE{GPU_I_ID!=""}
+  - DCGM_FI_DEV_POWER_USAGE
 labels:
   id: [UUID, uuid]
   index: [gpu]

@@ -11,6 +11,9 @@ labels:
   queue: [cluster_queue]
   replica: [label_leaderworkerset_sigs_k8s_io_group_index]
   resource: [resource, exported_container, container]
+  profile: [resource]
+  # The model of a node without an exporter, from NVIDIA's feature discovery or AMD's node labeller.
+  model: [label_nvidia_com_gpu_product, label_amd_com_gpu_product_name, label_beta_amd_com_gpu_product_name]
 # The pods of these controllers do not wait for each other.
 independent_kinds: ReplicaSet|ReplicationController|DaemonSet
 fields:
@@ -24,20 +27,23 @@ fields:
     - {metric: 'kube_pod_owner{owner_kind=~"<none>|"}', kind: Pod}
   namespace_info: [{metric: kube_namespace_labels}]
   workload_pending: [{metric: 'kube_pod_status_phase{phase="Pending"}'}]
+  workload_gated: [{metric: 'kube_pod_status_reason{reason="SchedulingGated"}'}]
   workload_running: [{metric: 'kube_pod_status_phase{phase="Running"}'}]
   workload_ended: [{metric: 'kube_pod_status_phase{phase=~"Succeeded|Failed"}'}]
   workload_submit_timestamp_seconds: [{metric: kube_pod_created}]
   workload_start_timestamp_seconds: [{metric: kube_pod_start_time}]
   workload_requested_gpus:
     - &requests
-      metric: kube_pod_container_resource_requests{resource=~"(nvidia|amd).com.gpu(.shared)?|gpu.intel.com.(i915|xe)"}
+      metric: >-
+        kube_pod_container_resource_requests{
+          resource=~"(nvidia|amd).com.gpu(.shared)?|nvidia.com.mig.[0-9]g.[0-9]+gb(.me)?|gpu.intel.com.(i915|xe)"}
   scrape_timestamp_seconds: [{metric: kube_node_info}, *requests]
   # Any other kind of accelerator, or part of one, so that the ledger notices if it cannot see its owner.
   workload_needs_gpu:
     - metric: >-
         kube_pod_container_resource_requests{
           resource=~"(?i).*(gpu|nvidia|amd.com|neuron|gaudi|ascend|[-./_0-9][nt]pu).*",
-          resource!~"(nvidia|amd).com.gpu(.shared)?|gpu.intel.com.(i915|xe)",
+          resource!~"(nvidia|amd).com.gpu(.shared)?|nvidia.com.mig.[0-9]g.[0-9]+gb(.me)?|gpu.intel.com.(i915|xe)",
           resource!~"(?i).*(rdma|roce|sriov|hostdev|mlnx|nic|net|[-./_0-9]ib).*"}
   node_ready: [{metric: 'kube_node_status_condition{condition="Ready", status="true"}'}]
   node_closed:
@@ -99,7 +105,7 @@ fields:
         kube_pod_container_resource_requests{
           resource=~"(nvidia|amd).com.(gpu(.shared)?|mig.*|.px.nps.)|gpu.intel.com.(i915|xe)"}
       per: [namespace, pod, container, resource]
-  # Kueue's queue includes its gated pods, so pending pods count only in clusters without it.
+  # Kueue's queue includes the pods that it gates. Any other pending pod has left that queue, or was never in it.
   scheduler_queued_gpus:
     - metric: >-
         kueue_cluster_queue_resource_pending{

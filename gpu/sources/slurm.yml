@@ -4,7 +4,9 @@ scheduler: slurm
 labels:
   job: [job_id]
   user: [user]
-  resource: [gres_type]
+  resource: [gres_type, profile]
+  profile: [profile]
+  model: [gpu_type, profile, gres_type]
   index: [indexes]
   title: [name]
   queue: [partition]
@@ -16,8 +18,8 @@ fields:
   workload_submit_timestamp_seconds: [{metric: slurm_job_submit_timestamp_seconds}]
   workload_start_timestamp_seconds: [{metric: slurm_job_start_timestamp_seconds}]
   workload_end_timestamp_seconds: [{metric: slurm_job_end_timestamp_seconds}]
-  workload_requested_gpus: [{metric: slurm_job_gpus}]
-  workload_needs_gpu: [{metric: slurm_job_gpu_shares}, {metric: 'slurm_job_info{gpus!~"|0"}'}]
+  workload_requested_gpus: [{metric: slurm_job_gpus}, {metric: 'slurm_job_gpu_shares{profile!=""}'}]
+  workload_needs_gpu: [{metric: 'slurm_job_gpu_shares{profile=""}'}, {metric: 'slurm_job_info{gpus!~"|0"}'}]
   node_info: [{metric: 'slurm_node_status{status!=""}'}]
   node_capacity_gpus: [{metric: slurm_node_gpus}, {metric: 'slurm_node_gres_total{gres_type=~"gpu(:.*)?"}'}]
   # slurm_exporter has the states of sinfo; some versions only as a label of other metrics. The suffix * means not

@@ -88,9 +88,11 @@ function expand_item(item,    names, prefix, suffix, ranges, n, i, bounds, last,
   return names
 }
 
-# parse_gres sums up a list such as gpu:h100:3(IDX:0-1,3),shard:2(0/4,2/4),nic(CNT:1) in gres.
-function parse_gres(list, gres,    item, name, parts, n) {
+# parse_gres sums up a list such as gpu:h100:3(IDX:0-1,3),shard:2(0/4,2/4),nic(CNT:1) in gres. It counts MIG
+# instances by their type, such as h100_3g.40gb, in instances. gres["type"] is that of the whole GPUs, if they agree.
+function parse_gres(list, gres, instances,    item, name, parts, n, type) {
   split("", gres)
+  split("", instances)
   gsub(/\(CNT:/, ":", list)
   while (match(list, /^[^,(]+(\([^)]*\))?/)) {
     name = item = substr(list, 1, RLENGTH)
@@ -100,9 +102,11 @@ function parse_gres(list, gres,    item, name, parts, n) {
     if (name ~ /^(shard|mps):/) {
       gres["shares"] += parts[n]
     } else if (name ~ /^gpu:.*[0-9]g\.[0-9]+gb/) {
-      gres["shares"] += parts[n]
+      instances[parts[2]] += parts[n]
       gres["has_mig"] = 1
     } else if (name ~ /^gpu:/) {
+      type = n > 2 ? parts[2] : ""
+      gres["type"] = !gres["gpus"] || gres["type"] == type ? type : ""
       gres["gpus"] += parts[n]
       if (match(item, /IDX:[-0-9,]+/))
         gres["indexes"] = gres["indexes"] expand_item("[" substr(item, RSTART + 4, RLENGTH - 4) "]")
@@ -118,9 +122,9 @@ function read_row(n) {
   return 1
 }
 
-function export_node(node, status, resources, reason,    gres) {
+function export_node(node, status, resources, reason,    gres, instances) {
   if (node in has_mig) return # sinfo repeats a node for each of its partitions.
-  parse_gres(resources, gres)
+  parse_gres(resources, gres, instances)
   has_mig[node] = gres["has_mig"]
   sample("slurm_node_status", label("node", node) label("status", status), 1)
   if (gres["gpus"]) sample("slurm_node_gpus", label("node", node), gres["gpus"])
@@ -219,14 +223,16 @@ function allocation(id,    offsets, n, i) {
   return ""
 }
 
-function export_gpus(id, node_list, resources,    gres, nodes, n, i, labels) {
-  parse_gres(resources, gres)
+function export_gpus(id, node_list, resources,    gres, instances, nodes, n, i, labels, type) {
+  parse_gres(resources, gres, instances)
   n = split(expand(node_list), nodes, ",")
   for (i = 1; i <= n; i++) {
     labels = label("job_id", id) label("node", nodes[i])
     if (gres["shares"]) sample("slurm_job_gpu_shares", labels, gres["shares"])
+    for (type in instances) sample("slurm_job_gpu_shares", labels label("profile", type), instances[type])
     # Slurm also numbers MIG instances, so its indexes on such a node are not the exporter's.
     if (gres["indexes"] != "" && !has_mig[nodes[i]]) labels = labels label("indexes", substr(gres["indexes"], 2))
+    if (gres["type"] != "") labels = labels label("gpu_type", gres["type"])
     if (gres["gpus"]) sample("slurm_job_gpus", labels, gres["gpus"])
   }
 }

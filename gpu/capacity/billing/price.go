@@ -193,9 +193,17 @@ func (ps Prices) OfTenant(name string) Prices {
 	return slices.DeleteFunc(slices.Clone(ps), func(p Price) bool { return p.Tenant != "" && p.Tenant != name })
 }
 
-// priceOf returns the price of a product at a time. It prefers the prices in a statement, the stored bill of a closed
-// month. Without a price, PerHour is NaN, which makes every sum with it undefined too.
+// priceOf returns the price of a product at a time. Without one, PerHour is NaN, which makes every sum with it
+// undefined too.
 func (bk *Book) priceOf(of Product, at time.Time) Price {
+	if bk.isWaived(of, at) {
+		return Price{Model: of.model}
+	}
+	return bk.listedPriceOf(of, at)
+}
+
+// listedPriceOf prefers the prices in a statement, the stored bill of a closed month.
+func (bk *Book) listedPriceOf(of Product, at time.Time) Price {
 	var closed Prices
 	for _, s := range bk.statements {
 		if s.Has(at) && s.Currency == bk.Currency {
@@ -342,6 +350,10 @@ func (bk *Book) PriceNotes(seconds tally.Amounts) (notes []string) {
 	for _, of := range productsOf(unpriced) {
 		notes = append(notes, fmt.Sprintf("The %s has no price for some or all of this time, so costs that include it "+
 			"are blank.", of))
+	}
+	isWaived := func(x tally.Amount) bool { return x.Price == 0 && bk.isWaived(ProductOf(x), bk.Start) }
+	if slices.ContainsFunc(seconds, isWaived) {
+		notes = append(notes, waivedNote)
 	}
 	// The server's prices also cover GPUs that this report does not see, so an unused one is no sign of a mistake.
 	// An estimate is a request that brings its own prices.

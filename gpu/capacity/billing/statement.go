@@ -262,6 +262,12 @@ func (bk Book) close(ctx context.Context, query rules.QueryFunc, force bool) (*s
 		}
 		s.Notes = append(s.Notes, "Over 1% of a cluster's allocated or busy time had no owner, so bills may be too low.")
 	}
+	if bk.hasWaived(days) {
+		if !force {
+			return nil, series.Errorf(series.Invalid, "cannot close %s without --force: %s", s.Month, waivedNote)
+		}
+		s.Notes = append(s.Notes, "GPUs of an unknown model had no price, and were not charged.")
+	}
 	if !provisionalFrom.IsZero() {
 		s.Notes = append(s.Notes, "Hours from "+provisionalFrom.Format(tally.TimeFormat)+" on were provisional.")
 	}
