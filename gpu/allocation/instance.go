@@ -16,8 +16,8 @@ import (
 // anyProfile stands for the profile of a partition that the scheduler counts as a GPU.
 const anyProfile = ""
 
-// migProfile finds the profile in names such as nvidia_com_mig_3g_40gb and h100_3g.40gb.
-var migProfile = regexp.MustCompile(`(\d)g[._](\d+)gb`)
+// migProfile finds the profile in names such as nvidia_com_mig_3g_40gb, h100_3g.40gb and gpu-0-mig-3g40gb-9-4.
+var migProfile = regexp.MustCompile(`(?:^|[-_.])(\d)g[._]?(\d+)gb`)
 
 // profileIn returns the MIG profile in a name, such as 3g.40gb, or anyProfile.
 func profileIn(name string) string {

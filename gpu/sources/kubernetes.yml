@@ -13,7 +13,7 @@ labels:
   resource: [resource, exported_container, container]
   profile: [resource]
   # The model of a node without an exporter, from NVIDIA's feature discovery or AMD's node labeller.
-  model: [label_nvidia_com_gpu_product, label_amd_com_gpu_product_name, label_beta_amd_com_gpu_product_name]
+  model: [label_nvidia_com_gpu_product, label_amd_com_gpu_product_name]
 # The pods of these controllers do not wait for each other.
 independent_kinds: ReplicaSet|ReplicationController|DaemonSet
 fields:
