@@ -252,6 +252,7 @@ func TestCountersFileHasEveryField(t *testing.T) {
 	}
 
 	_, fields, _ := bytes.Cut(readFile(t, "../gpu/sources/dcgm.yml"), []byte("\nfields:\n"))
+	fields = regexp.MustCompile(`.*optional: true.*`).ReplaceAll(fields, nil) // Some releases refuse these.
 	needed := regexp.MustCompile(`DCGM_(FI|EXP)_\w+`).FindAllString(string(fields), -1)
 	require.NotEmpty(t, needed)
 	require.Subset(t, listed, needed)

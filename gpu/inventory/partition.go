@@ -11,7 +11,7 @@ import (
 
 // ShareOf returns the fraction of the GPU that the partition of a row has, or NaN if that is unknown.
 func (d *Device) ShareOf(r *source.Row) float64 {
-	if r.Field == source.FieldHolder { // Such a row does not say which partition is held.
+	if r.Field == source.FieldHolder && r.Partition == "" { // The row does not say which partition is held.
 		if !d.IsWhole() {
 			return math.NaN()
 		}
@@ -41,7 +41,7 @@ func (d *Device) IsWhole() bool {
 			return false
 		}
 	}
-	isOfPart := func(r *source.Row) bool { return r.Field != source.FieldHolder && d.ShareOf(r) != 1 }
+	isOfPart := func(r *source.Row) bool { return r.Partition != "" && d.ShareOf(r) != 1 }
 	return !slices.ContainsFunc(d.Holds, isOfPart)
 }
 

@@ -49,7 +49,14 @@ rated_power: # The first match counts.
   - {model: '.*\b(L40|A40)\b.*', watts: 300}
   - {model: '.*\bL4\b.*', watts: 72}
   - {model: '.*\bT4\b.*', watts: 70}
-enable: {where: Add to the counters file of dcgm-exporter (--collectors), line: "$metric, $type, for Varve"}
+# Every release accepts the names below. From 4.10, two lines for one field must be identical, so each help text is that
+# of deploy/examples/dcgm-exporter/counters.csv.
+enable:
+  where: Add to the counters file of dcgm-exporter (--collectors), unless it has the field under another name
+  line: $metric, $type, $help
+  defaults: "DCGM_FI_(DEV_((GPU|MEM_COPY|ENC|DEC)_UTIL|FB_.*|POWER_USAGE|TOTAL_ENERGY_CONSUMPTION|SM_CLOCK|\
+    (GPU|MEMORY)_TEMP|.*_REMAPPED_ROWS|ROW_REMAP_FAILURE|PCIE_REPLAY_COUNTER|XID_ERRORS)|\
+    PROF_(GR_ENGINE_ACTIVE|PIPE_TENSOR_ACTIVE|DRAM_ACTIVE|PCIE_.X_BYTES))"
 fields:
   utilization_ratio: [{metric: 'DCGM_FI_DEV_GPU_UTIL{GPU_I_ID=""}', factor: 0.01}]
   partition_utilization_ratio: [{metric: 'DCGM_FI_PROF_GR_ENGINE_ACTIVE{GPU_I_ID!=""}'}]
@@ -64,42 +71,66 @@ fields:
   energy_joules_total: [{metric: DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION, factor: 0.001}]
   clock_hertz: [{metric: DCGM_FI_DEV_SM_CLOCK, factor: 1e6}]
   temperature_celsius: [{metric: DCGM_FI_DEV_GPU_TEMP, limit: 87}]
-  temperature_limit_celsius: [{metric: DCGM_FI_DEV_GPU_MAX_OP_TEMP}]
+  temperature_limit_celsius: [{metric: DCGM_FI_DEV_GPU_MAX_OP_TEMP, help: Temperature limit of the GPU (C).}]
   memory_temperature_celsius: [{metric: DCGM_FI_DEV_MEMORY_TEMP, limit: 95}]
-  memory_temperature_limit_celsius: [{metric: DCGM_FI_DEV_MEM_MAX_OP_TEMP}]
+  memory_temperature_limit_celsius: [{metric: DCGM_FI_DEV_MEM_MAX_OP_TEMP, help: Temperature limit of the memory (C).}]
+  # From 4.9, the exporter does not start if it is to export the mask of reasons. All releases can count the samples
+  # with each reason instead, by default among the ten of the last five minutes. A single sample would then outlast an
+  # alert's delay, so the bits select a count of two or more.
   thermal_throttling_ratio:
-    - {metric: DCGM_FI_DEV_THERMAL_VIOLATION, function: rate, factor: 1e-9}
-    - {metric: DCGM_FI_DEV_CLOCKS_EVENT_REASONS, bits: 0x60}
-  power_brake: [{metric: DCGM_FI_DEV_CLOCKS_EVENT_REASONS, bits: 0x80}]
-  hardware_slowdown: [{metric: DCGM_FI_DEV_CLOCKS_EVENT_REASONS, bits: 0x08}]
+    - metric: DCGM_FI_DEV_THERMAL_VIOLATION
+      function: rate
+      factor: 1e-9
+      help: Time in which heat lowered the clock (ns).
+    - &clock_events
+      metric: DCGM_EXP_CLOCK_EVENTS_COUNT{clock_event=~"[hs]w_thermal"}
+      bits: 0xfffffe
+      help: Recent samples with a lowered clock.
+    - {metric: DCGM_FI_DEV_CLOCKS_EVENT_REASONS, bits: 0x60, optional: true}
+  power_brake:
+    - {<<: *clock_events, metric: 'DCGM_EXP_CLOCK_EVENTS_COUNT{clock_event="hw_power_brake"}'}
+    - {metric: DCGM_FI_DEV_CLOCKS_EVENT_REASONS, bits: 0x80, optional: true}
+  hardware_slowdown:
+    - {<<: *clock_events, metric: 'DCGM_EXP_CLOCK_EVENTS_COUNT{clock_event="hw_slowdown"}'}
+    - {metric: DCGM_FI_DEV_CLOCKS_EVENT_REASONS, bits: 0x08, optional: true}
   power_limit_watts: [{metric: DCGM_FI_DEV_POWER_MGMT_LIMIT}]
   nvlink_transmit_bytes_per_second: [{metric: DCGM_FI_PROF_NVLINK_TX_BYTES}]
   nvlink_receive_bytes_per_second: [{metric: DCGM_FI_PROF_NVLINK_RX_BYTES}]
   pcie_transmit_bytes_per_second: [{metric: DCGM_FI_PROF_PCIE_TX_BYTES}]
   pcie_receive_bytes_per_second: [{metric: DCGM_FI_PROF_PCIE_RX_BYTES}]
-  recent_corrected_ecc_errors: [{metric: DCGM_FI_DEV_ECC_SBE_VOL_TOTAL}]
-  uncorrected_ecc_errors: [{metric: DCGM_FI_DEV_ECC_DBE_VOL_TOTAL}]
+  recent_corrected_ecc_errors:
+    - {metric: DCGM_FI_DEV_ECC_SBE_VOL_TOTAL, help: Corrected ECC errors since the last reset.}
+  uncorrected_ecc_errors:
+    - {metric: DCGM_FI_DEV_ECC_DBE_VOL_TOTAL, help: Uncorrectable ECC errors since the last reset.}
   recent_uncorrectable_remapped_rows: [{metric: DCGM_FI_DEV_UNCORRECTABLE_REMAPPED_ROWS}]
-  row_remap_pending: [{metric: DCGM_FI_DEV_ROW_REMAP_PENDING}]
+  row_remap_pending: [{metric: DCGM_FI_DEV_ROW_REMAP_PENDING, help: 1 if a row remapping waits for a reset.}]
   row_remap_failed: [{metric: DCGM_FI_DEV_ROW_REMAP_FAILURE}]
   recent_pcie_replays: [{metric: DCGM_FI_DEV_PCIE_REPLAY_COUNTER}]
-  pcie_width: [{metric: DCGM_FI_DEV_PCIE_LINK_WIDTH}]
-  pcie_max_width: [{metric: DCGM_FI_DEV_PCIE_MAX_LINK_WIDTH}]
+  pcie_width: [{metric: DCGM_FI_DEV_PCIE_LINK_WIDTH, help: PCIe lanes in use.}]
+  pcie_max_width: [{metric: DCGM_FI_DEV_PCIE_MAX_LINK_WIDTH, help: PCIe lanes available.}]
   recent_link_errors:
-    - {metric: DCGM_FI_DEV_NVLINK_CRC_FLIT_ERROR_COUNT_TOTAL}
-    - {metric: DCGM_FI_DEV_NVLINK_CRC_DATA_ERROR_COUNT_TOTAL}
-    - {metric: DCGM_FI_DEV_NVLINK_REPLAY_ERROR_COUNT_TOTAL}
-    - {metric: DCGM_FI_DEV_NVLINK_RECOVERY_ERROR_COUNT_TOTAL}
+    - {metric: DCGM_FI_DEV_NVLINK_CRC_FLIT_ERROR_COUNT_TOTAL, help: CRC errors in NVLink flow control.}
+    - {metric: DCGM_FI_DEV_NVLINK_CRC_DATA_ERROR_COUNT_TOTAL, help: CRC errors in NVLink data.}
+    - {metric: DCGM_FI_DEV_NVLINK_REPLAY_ERROR_COUNT_TOTAL, help: Repeated NVLink transfers.}
+    - {metric: DCGM_FI_DEV_NVLINK_RECOVERY_ERROR_COUNT_TOTAL, help: NVLink recoveries.}
+    # Hopper counts in these, and leaves those above at 0.
+    - metric: DCGM_FI_DEV_NVLINK_ERROR_DL_CRC
+      model: &hopper '.*\b(H[18]00|H20|G?H200)X?\b.*'
+      help: NVLink CRC errors.
+    - {metric: DCGM_FI_DEV_NVLINK_ERROR_DL_REPLAY, model: *hopper, help: Repeated NVLink transfers.}
+    - {metric: DCGM_FI_DEV_NVLINK_ERROR_DL_RECOVERY, model: *hopper, help: NVLink recoveries.}
     # Blackwell has these instead. Its other counts are of traffic, of bit errors that the link repairs, and of packets
     # that were damaged or held up elsewhere in the fabric. With DCGM 4.4.1, enabling them can hide ECC errors.
-    - {metric: DCGM_FI_DEV_NVLINK_COUNT_RX_ERRORS, optional: true}
-    - {metric: DCGM_FI_DEV_NVLINK_COUNT_RX_MALFORMED_PACKET_ERRORS, optional: true}
-    - {metric: DCGM_FI_DEV_NVLINK_COUNT_RX_GENERAL_ERRORS, optional: true}
-    - {metric: DCGM_FI_DEV_NVLINK_COUNT_RX_BUFFER_OVERRUN_ERRORS, optional: true}
-    - {metric: DCGM_FI_DEV_NVLINK_COUNT_RX_SYMBOL_ERRORS, optional: true}
-    - {metric: DCGM_FI_DEV_NVLINK_COUNT_LOCAL_LINK_INTEGRITY_ERRORS, optional: true}
-    - {metric: DCGM_FI_DEV_NVLINK_COUNT_LINK_RECOVERY_SUCCESSFUL_EVENTS, optional: true}
-    - {metric: DCGM_FI_DEV_NVLINK_COUNT_LINK_RECOVERY_FAILED_EVENTS, optional: true}
+    - metric: DCGM_FI_DEV_NVLINK_COUNT_RX_ERRORS
+      model: &blackwell '.*\bG?B[123]00\b.*'
+      help: NVLink packets that arrived damaged.
+    - {metric: DCGM_FI_DEV_NVLINK_COUNT_RX_MALFORMED_PACKET_ERRORS, model: *blackwell, help: Malformed NVLink packets.}
+    - {metric: DCGM_FI_DEV_NVLINK_COUNT_RX_GENERAL_ERRORS, model: *blackwell, help: NVLink packets with a wrong header.}
+    - {metric: DCGM_FI_DEV_NVLINK_COUNT_RX_BUFFER_OVERRUN_ERRORS, model: *blackwell, help: Dropped NVLink packets.}
+    - {metric: DCGM_FI_DEV_NVLINK_COUNT_RX_SYMBOL_ERRORS, model: *blackwell, help: Uncorrected NVLink symbols.}
+    - {metric: DCGM_FI_DEV_NVLINK_COUNT_LOCAL_LINK_INTEGRITY_ERRORS, model: *blackwell, help: Bursts of NVLink errors.}
+    - {metric: DCGM_FI_DEV_NVLINK_COUNT_LINK_RECOVERY_SUCCESSFUL_EVENTS, model: *blackwell, help: NVLinks restored.}
+    - {metric: DCGM_FI_DEV_NVLINK_COUNT_LINK_RECOVERY_FAILED_EVENTS, model: *blackwell, help: NVLinks not restored.}
   xid: [{metric: DCGM_FI_DEV_XID_ERRORS}]
   # Other checks, such as those of IMEX and NVLink, also fail on GPUs that work. XIDs count by their class.
   unhealthy:
@@ -107,7 +138,9 @@ fields:
         DCGM_EXP_GPU_HEALTH_STATUS{health_error_code=~
           ".*_(DBE_.*|PAGES_LIMIT|FAULTY_MEMORY|REMAP_FAILURE|UNCONTAINED_ERROR|OFF_BUS|RECOVERY.*_(RESET|REBOOT))"}
       if: ">= 20"
-  failed_check: [{metric: 'DCGM_EXP_GPU_HEALTH_STATUS{health_error_code!~"DCGM_FR_(OK|XID_ERROR)"}', if: ">= 20"}]
+      help: &health Result of each DCGM health check.
+  failed_check:
+    - {metric: 'DCGM_EXP_GPU_HEALTH_STATUS{health_error_code!~"DCGM_FR_(OK|XID_ERROR)"}', if: ">= 20", help: *health}
   # kube-state-metrics does not count the devices of a DRA claim.
   scheduler_claimed_gpus:
     - {metric: 'DCGM_FI_DEV_GPU_TEMP{dra_claim_name!=""}', if: ">= bool 0", per: [UUID, GPU_I_ID], kind: kubernetes}
