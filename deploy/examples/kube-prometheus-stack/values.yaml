@@ -36,11 +36,11 @@ prometheus:
       selector: {matchLabels: {}}
       podMetricsEndpoints: [{port: train-metrics}]
 
-# Without these labels, a workload's team is its namespace, a job has no user, and a GPU has no rack.
-# If you restrict the metrics, keep those that "varve gpu metrics" lists.
+# Without these labels, a workload's team is its namespace, a job has no user, a GPU has no rack, and a node without
+# an exporter has no model. If you restrict the metrics, keep those that "varve gpu metrics" lists.
 kube-state-metrics:
   metricLabelsAllowlist:
-    - nodes=[rack]
+    - nodes=[rack,nvidia.com/gpu.product,amd.com/gpu.product-name]
     - namespaces=[team]
     - "pods=[team,user,varve-ignore-stalls,jobset.sigs.k8s.io/jobset-name,\
       leaderworkerset.sigs.k8s.io/name,leaderworkerset.sigs.k8s.io/group-index]"
