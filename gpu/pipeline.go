@@ -103,12 +103,18 @@ func (p *pipeline) runStep(at int64, in *source.Input, decided decisions, out *o
 	for _, r := range p.step.FailedReads {
 		out.AddTotal(signal.MetricFailedReads, 1, "source", r.Name, "error", r.Get("error"))
 	}
+	for id, heard := range p.step.Silences {
+		out.SaveOfFleet(recordSilence, source.Seconds(heard), "id", id)
+	}
 	addDigests(out, digestBefore, p.digests)
 	p.digests = out.TakeDigests()
 	addDigests(out, digestAfter, p.digests)
 	out.AddTotal(metricSettings, p.settings)
 	out.AddCompletionMarker()
 }
+
+// recordSilence is the kind of a record that points to the last samples of a silent source; see source.Step.Silences.
+const recordSilence = "silence"
 
 // checkpoint is the state after a step. The zero value is the state before the first step.
 type checkpoint struct {

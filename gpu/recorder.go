@@ -262,6 +262,9 @@ func (r *Recorder) restore(ctx context.Context, query rules.QueryFunc, step int6
 		if err := r.restoreHistory(ctx, query, p); err != nil {
 			return err
 		}
+		if err := r.restoreSilences(ctx, query, p, c.records[recordSilence]); err != nil {
+			return err
+		}
 		steps := rules.Steps{Start: step, End: step, Interval: r.spec.cfg.Interval.Milliseconds()}
 		in, err := scanner.ReadFields(ctx, query, source.AnyTrait, steps, true)
 		if err != nil {
@@ -291,6 +294,29 @@ func (r *Recorder) restoreHistory(ctx context.Context, query rules.QueryFunc, p 
 		return err
 	}
 	p.loadHistory(in)
+	return nil
+}
+
+// restoreSilences reads again what each silent source has last said.
+func (r *Recorder) restoreSilences(
+	ctx context.Context, query rules.QueryFunc, p *pipeline, silences []output.Record,
+) error {
+	idsAt := map[int64]map[string]bool{}
+	for _, s := range silences {
+		if idsAt[s.Time()] == nil {
+			idsAt[s.Time()] = map[string]bool{}
+		}
+		idsAt[s.Time()][s.Get("id")] = true
+	}
+	for heard, ids := range idsAt {
+		scanner := source.NewScanner(r.spec.cfg, r.spec.readers, r.opts.MaxBytes)
+		steps := rules.Steps{Start: heard, End: heard, Interval: r.spec.cfg.Interval.Milliseconds()}
+		in, err := scanner.ReadFields(ctx, query, source.AnyOfSchedulers, steps, true)
+		if err != nil {
+			return err
+		}
+		p.step.Recall(in, ids)
+	}
 	return nil
 }
 

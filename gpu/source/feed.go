@@ -37,6 +37,8 @@ type feed struct {
 	heard      int64 // That step.
 	listTime   int64 // When the scheduler was asked for a complete list, if the feed says so.
 	scrapeTime int64 // When the facts were scraped, if the feed says so.
+	scrapes    scrapes
+	hasLapsed  bool // It has been silent for too long to speak for workloads; see outlastsSilence.
 
 	listsNodes    bool // It has facts even when nothing is running, so having none means that it is down.
 	runsWorkloads bool
@@ -55,44 +57,68 @@ func (f *feed) currentUntil() int64 {
 	return min(f.heard, f.listTime+MinSilence.Milliseconds())
 }
 
-// updateFeeds puts the current facts of each target in place of the earlier ones.
-func (s *Step) updateFeeds(facts map[target][]*Row) {
+// updateFeeds puts the current facts of each target in place of the earlier ones. times has the rows of
+// fieldSampleTime.
+func (s *Step) updateFeeds(facts map[target][]*Row, times map[seriesKey]*Row) {
 	for t, rows := range facts {
-		for _, f := range s.splitBySite(t, rows) {
+		for f, rows := range splitBySite(t, rows) {
+			last := cmp.Or(s.feeds[f.feedKey], &feed{})
+			s.fillFeed(f, rows, times, last.scrapes)
 			// If both servers of an HA pair miss a scrape, deduplication can end some series a step before the others.
-			last := s.feeds[f.feedKey]
-			if isPartialList := f.listTime == 0 && last != nil && s.Since(last.listTime) < MinSilence; !isPartialList {
+			lacksListTime := f.listTime == 0 && s.Since(last.listTime) < MinSilence
+			isFading := f.scrapes.areFadingSince(last.scrapes) && len(f.rows) < len(last.rows)
+			if !lacksListTime && !isFading {
 				s.feeds[f.feedKey] = f
 			}
 		}
 	}
+	for _, f := range s.feeds {
+		// Without stale markers, a feed is still heard for minutes after its last scrape.
+		f.hasLapsed = s.Since(min(f.currentUntil(), cmp.Or(f.scrapes.newest, f.heard))) > Lookback
+	}
 	s.dropSilentFeeds()
 	s.dropReplacedFeeds()
+	s.dropSucceededFeeds()
 }
 
-// splitBySite returns the feeds that the current facts of a target make up.
-func (s *Step) splitBySite(t target, facts []*Row) map[string]*feed {
+// fillFeed gives a new feed those of its facts that have not ended. That includes at least the newest.
+func (s *Step) fillFeed(f *feed, facts []*Row, times map[seriesKey]*Row, earlier scrapes) {
+	samplings := make([]sampling, len(facts))
+	for i, r := range facts {
+		samplings[i] = s.samplingOf(times[seriesKey{r.Then, r.LabelSet}])
+		f.scrapes.add(samplings[i])
+	}
+	f.scrapes.follow(earlier)
+	f.heard, f.rows, f.nodes = s.Time, make([]Row, 0, len(facts)), map[string]bool{}
+	for i, r := range facts {
+		if !f.scrapes.haveEnded(samplings[i]) {
+			f.add(r, s.nodeNamedBy(r))
+		}
+	}
+}
+
+// splitBySite returns an empty feed for each site that the facts of a target are from, with its facts.
+func splitBySite(t target, facts []*Row) map[*feed][]*Row {
 	common := slices.Clone(facts[0].others)
 	for _, r := range facts {
 		common = slices.DeleteFunc(common, func(l labels.Label) bool { return r.other(l.Name) == "" })
 	}
 
-	bySite := map[string]*feed{}
+	bySite, factsOf := map[string]*feed{}, map[*feed][]*Row{}
 	var site []byte
 	for _, r := range facts {
 		site = appendSite(site[:0], r, common)
 		f := bySite[string(site)]
 		if f == nil {
-			f = &feed{feedKey: feedKey{t, string(site)}, heard: s.Time, nodes: map[string]bool{}}
-			f.rows = make([]Row, 0, len(cmp.Or(s.feeds[f.feedKey], f).rows))
+			f = &feed{feedKey: feedKey{t, string(site)}}
 			for _, l := range common {
 				f.siteLabels = append(f.siteLabels, labels.Label{Name: l.Name, Value: r.other(l.Name)})
 			}
 			bySite[f.site] = f
 		}
-		f.add(r, s.nodeNamedBy(r))
+		factsOf[f] = append(factsOf[f], r)
 	}
-	return bySite
+	return factsOf
 }
 
 // appendSite appends a row's own values of the site labels.
@@ -137,8 +163,8 @@ func (f *feed) add(r *Row, node string) {
 	}
 }
 
-// dropSilentFeeds keeps the facts of a silent scheduler in force for a while, so that its restart changes nothing. A
-// feed that lists no nodes may just have nothing to say, unless it has fallen silent together with one that does.
+// dropSilentFeeds keeps the facts of a silent scheduler in force, so that its outage changes nothing. A feed that lists
+// no nodes may just have nothing to say, unless it has fallen silent together with one that does.
 func (s *Step) dropSilentFeeds() {
 	type silence struct {
 		job   target
@@ -151,7 +177,8 @@ func (s *Step) dropSilentFeeds() {
 		}
 	}
 	maps.DeleteFunc(s.feeds, func(_ feedKey, f *feed) bool {
-		return s.Since(f.currentUntil()) > Lookback || (f.heard < s.Time && !isDown[silence{f.job(), f.heard}])
+		hasExpired := f.hasLapsed && s.Since(f.currentUntil()) > s.Config.Expiry
+		return hasExpired || (f.heard < s.Time && !isDown[silence{f.job(), f.heard}])
 	})
 }
 
@@ -191,6 +218,33 @@ func (s *Step) dropReplacedFeeds() {
 	})
 }
 
+// dropSucceededFeeds drops a lapsed feed if any other target of its scheduler has listed one of its nodes since. The
+// scrape job may have another name by now, and may have gained or lost a cluster label.
+func (s *Step) dropSucceededFeeds() {
+	maps.DeleteFunc(s.feeds, func(_ feedKey, old *feed) bool {
+		if !old.hasLapsed {
+			return false
+		}
+		for _, f := range s.feeds {
+			isSameCluster := f.cluster == old.cluster || f.cluster == "" || old.cluster == ""
+			isNewer := f.listsNodes && !f.hasLapsed
+			if isNewer && isSameCluster && f.scheduler == old.scheduler && f.sharesNodeWith(old) {
+				return true
+			}
+		}
+		return false
+	})
+}
+
+func (f *feed) sharesNodeWith(other *feed) bool {
+	for node := range f.nodes {
+		if other.nodes[node] {
+			return true
+		}
+	}
+	return false
+}
+
 // sortedFeeds returns the feeds in an order that does not depend on that of a scan.
 func (s *Step) sortedFeeds() []*feed {
 	return slices.SortedFunc(maps.Values(s.feeds), func(a, b *feed) int {
@@ -202,8 +256,19 @@ func (s *Step) sortedFeeds() []*feed {
 	})
 }
 
-// ListTime returns when the scheduler was asked for the complete list that has a fact, or 0 if its source does not say.
-func (r *Row) ListTime() int64 { return r.feed.listTime }
+// ListTime returns when the scheduler was asked for the complete list that has a fact. It returns 0 if its source does
+// not say, or if the list has lapsed.
+func (r *Row) ListTime() int64 {
+	if r.feed.hasLapsed {
+		return 0
+	}
+	return r.feed.listTime
+}
 
-// AsOf returns the time at which a fact was true, or 0 if its source does not say.
-func (r *Row) AsOf() int64 { return cmp.Or(r.feed.listTime, r.feed.scrapeTime) }
+// AsOf returns the time at which a fact was true, or 0 as ListTime does.
+func (r *Row) AsOf() int64 {
+	if r.feed.hasLapsed {
+		return 0
+	}
+	return cmp.Or(r.feed.listTime, r.feed.scrapeTime)
+}

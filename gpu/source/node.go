@@ -155,7 +155,9 @@ func (s *Step) HasRemoved(scheduler, listedIn string, key NodeKey) bool {
 	}
 	isListed := func(r *Row) bool { return r.feed.cluster == listedIn }
 	// Slurm lists a node with its state as a label. When that changes, an HA pair may leave a step without either series.
-	isCounted := func(r *Row) bool { return r.Field == FieldNodeCapacity && r.Scheduler == scheduler && isListed(r) }
+	isCounted := func(r *Row) bool {
+		return r.Field == FieldNodeCapacity && r.Scheduler == scheduler && isListed(r) && !r.feed.hasLapsed
+	}
 	return !slices.ContainsFunc(s.mentioning(s.Nodes, key), isListed) &&
 		!slices.ContainsFunc(s.mentioning(s.NodeFacts, key), isCounted)
 }

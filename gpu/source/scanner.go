@@ -9,6 +9,7 @@ import (
 	"runtime/debug"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
@@ -229,6 +230,11 @@ func (s *Scanner) readSteps(
 	// Facts, totals, replaced descriptions and the signals of workloads must end soon even without a stale marker.
 	if r.Traits&(OfWorkload|isFact|isTotal|isDescription) != 0 {
 		q.Lookback = MinSilence
+	}
+	if r.Field == fieldSampleTime { // Only a stale marker may end a series within the further steps.
+		ahead := lookAhead(steps.Interval)
+		q.Steps.End += ahead
+		q.Lookback = MinSilence + time.Duration(ahead)*time.Millisecond
 	}
 	isThinned := false
 	if s.cfg.MaxReadBytes > 0 {

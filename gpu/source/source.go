@@ -430,10 +430,15 @@ func (s *Source) fieldRead(schema *Schema, name Field, m metric, input rules.Sel
 		r.Then = s.newRead(name, m, schema, Scan{Inputs: sc.Inputs, function: recentMinimum})
 	case name == fieldScrapeTime:
 		r.Scan.function = scrapeTime
+	case Traits[name]&isFact != 0:
+		r.Then = s.newRead(fieldSampleTime, m, schema, Scan{Inputs: sc.Inputs, function: scrapeTime})
 	case Traits[name]&isDescription != 0:
 		// Step.dropSuperseded combines these two reads.
 		r.Scan.function = lastValue
 		r.Scan.ahead = descriptionDelay
+		if m.If == "" {
+			sc.function = scrapeTime
+		}
 		r.Then = s.newRead(name, m, schema, sc)
 	case name == FieldTargetInfo:
 		// A target must be known for as long as its descriptions and its last known facts are in use.
@@ -449,7 +454,7 @@ func (s *Source) fieldRead(schema *Schema, name Field, m metric, input rules.Sel
 const descriptionDelay = 2 * time.Minute
 
 // needsMore reports whether the rows of a read call for the rows of r.Then: the earlier values of counters that are not
-// zero, or the current description of a workload that has had several.
+// zero, the times of facts, or the current description of a workload that has had several.
 func (r *Read) needsMore(rows []Row) bool {
 	if r.Traits&isDescription == 0 {
 		return len(rows) > 0 // The scan's condition, isPositive, has dropped the counters that are zero.

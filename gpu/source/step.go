@@ -32,6 +32,9 @@ type Step struct {
 	feeds   map[feedKey]*feed
 	sites   map[labels.Label]bool // See findSites.
 
+	descriptions   map[descriptionKey]*description
+	lastNamespaces map[WorkloadKey][]*Row // Like Namespaces, but from metrics that have fallen silent.
+
 	// Resolve sets these.
 	gpuNodes       nodeIndex
 	mentions       map[NodeKey][]mention
@@ -42,7 +45,10 @@ type Step struct {
 
 // NewStep returns the state before the first step.
 func NewStep(cfg Config, readers []Reader) *Step {
-	return &Step{Config: cfg, Thresholds: thresholdsOf(readers), readers: readers, feeds: map[feedKey]*feed{}}
+	return &Step{
+		Config: cfg, Thresholds: thresholdsOf(readers), readers: readers, feeds: map[feedKey]*feed{},
+		descriptions: map[descriptionKey]*description{},
+	}
 }
 
 // Length returns the time between steps in milliseconds.
@@ -76,6 +82,7 @@ func (s *Step) Advance(at int64, in *Input, observeGPU func(*Row)) {
 	s.Totals, s.FailedReads = nil, nil
 
 	facts := map[target][]*Row{}
+	times := map[seriesKey]*Row{}
 	var nonFacts []*Row // The other rows of schedulers.
 	for r := range in.Rows {
 		if !r.Advance(at) || !IsFinite(r.Value) {
@@ -84,6 +91,8 @@ func (s *Step) Advance(at int64, in *Input, observeGPU func(*Row)) {
 		switch {
 		case r.Field == FieldFailedRead:
 			s.FailedReads = append(s.FailedReads, r)
+		case r.Field == fieldSampleTime:
+			times[seriesKey{r.Read, r.LabelSet}] = r
 		case r.Field == FieldTargetInfo:
 			key := s.instanceOf(r)
 			s.targets[key] = append(s.targets[key], r)
@@ -100,7 +109,7 @@ func (s *Step) Advance(at int64, in *Input, observeGPU func(*Row)) {
 	}
 	limitIndex(s.targets)
 
-	s.updateFeeds(facts)
+	s.updateFeeds(facts, times)
 	s.assignFeeds(nonFacts)
 	feeds := s.sortedFeeds()
 	s.sites = findSites(feeds)
@@ -108,7 +117,9 @@ func (s *Step) Advance(at int64, in *Input, observeGPU func(*Row)) {
 		f.gpuNodes, f.partOf = nil, nil
 		for i := range f.rows {
 			f.rows[i].IsLastKnown = f.currentUntil() < s.Time
-			s.indexFact(&f.rows[i])
+			if !f.hasLapsed || f.rows[i].outlastsSilence() {
+				s.indexFact(&f.rows[i])
+			}
 		}
 	}
 	for _, index := range []map[string][]*Row{s.Nodes, s.Aliases, s.NodeFacts} {
@@ -117,6 +128,7 @@ func (s *Step) Advance(at int64, in *Input, observeGPU func(*Row)) {
 	for _, index := range []map[WorkloadKey][]*Row{s.Times, s.Workloads, s.Namespaces, s.Running, s.Ended, s.Pending} {
 		limitIndex(index)
 	}
+	s.rememberNamespaces()
 }
 
 // indexRow indexes a row of a scheduler that is no fact.
@@ -186,13 +198,15 @@ func (s *Step) indexFact(r *Row) {
 
 // dropSuperseded applies the follow-up reads of descriptions. The first read returns every description from the minutes
 // around the step. If a workload or a namespace has several, the follow-up read returns the description at the step
-// itself, which replaces the others.
+// itself, which replaces the others. Without stale markers it returns several too, and the newest counts.
 func (s *Step) dropSuperseded() {
 	for _, index := range []map[WorkloadKey][]*Row{s.Workloads, s.Namespaces} {
 		for key, rows := range index {
 			isSuperseded := func(old *Row) bool {
 				return slices.ContainsFunc(rows, func(r *Row) bool {
-					return old.Then == r.Read && s.ClusterOf(old) == s.ClusterOf(r)
+					isNewer := r.Read == old.Read && r.Scan.function == scrapeTime && r.Value > old.Value
+					isSameFeed := r.feed != nil && r.feed == old.feed
+					return (isNewer && isSameFeed) || (old.Then == r.Read && s.ClusterOf(old) == s.ClusterOf(r))
 				})
 			}
 			if slices.ContainsFunc(rows, isSuperseded) {
