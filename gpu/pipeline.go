@@ -85,6 +85,7 @@ func (p *pipeline) runStep(at int64, in *source.Input, decided decisions, out *o
 
 	// The step at which the inventory becomes empty is recorded too, so that a restore finds it empty.
 	out.Time = at
+	p.applyNames()
 	p.inventory.Prune(decided.actions, p.failures.AwaitsRepair)
 	p.inventory.Record(out)
 	p.allocation.Run(p.inventory.Devices, p.failures.HasFailed, out)
@@ -111,6 +112,19 @@ func (p *pipeline) runStep(at int64, in *source.Input, decided decisions, out *o
 	addDigests(out, digestAfter, p.digests)
 	out.AddTotal(metricSettings, p.settings)
 	out.AddCompletionMarker()
+}
+
+// applyNames lets the stages go on under the names that clusters have got at the current step.
+func (p *pipeline) applyNames() {
+	if len(p.inventory.Named) == 0 {
+		return
+	}
+	naming := p.allocation.Name(p.inventory.Named)
+	p.signals.Name(naming)
+	p.progress.Name(naming)
+	p.activity.Name()
+	p.failures.Name(naming)
+	p.runs.Name(naming)
 }
 
 // recordSilence is the kind of a record that points to the last samples of a silent source; see source.Step.Silences.

@@ -46,9 +46,11 @@ const (
 type Tracker struct {
 	Devices  []*Device               // In a stable order.
 	Departed map[source.NodeKey]bool // The silent nodes that their scheduler has removed at this step.
+	Named    map[string]string       // The nodes that have had no cluster until this step, and their clusters.
 	Skipped  int                     // Series that identify no GPU.
 
-	refused     int // The presence rows of the GPUs that limitNewcomers has removed.
+	isRestoring bool // Update has yet to run, so any step is that of a model checkpoint.
+	refused     int  // The presence rows of the GPUs that limitNewcomers has removed.
 	step        *source.Step
 	devices     map[string]*Device // By ID.
 	twins       map[string]bool    // The IDs that several GPUs report; see findTwins.
@@ -58,7 +60,7 @@ type Tracker struct {
 
 // New returns an empty inventory.
 func New(step *source.Step) *Tracker {
-	return &Tracker{step: step, devices: map[string]*Device{}}
+	return &Tracker{step: step, isRestoring: true, devices: map[string]*Device{}}
 }
 
 // add puts a GPU into the inventory.
@@ -109,6 +111,7 @@ func (t *Tracker) Observe(at int64, in *source.Input) {
 
 // Update applies the rows from Observe to the state of the GPUs.
 func (t *Tracker) Update() {
+	t.isRestoring = false
 	for _, d := range t.Devices {
 		d.update(t.step)
 	}
@@ -183,63 +186,6 @@ func (d *Device) addField(r *source.Row) {
 		d.unhealthy = d.unhealthy || r.Field == source.FieldRemapFailed
 		if r.Field == source.FieldUtilization {
 			d.Utilizations = append(d.Utilizations, r)
-		}
-	}
-}
-
-// identifyAll updates the labels of the GPUs. Their schedulers are found by their nodes, and have a say in their
-// clusters.
-func (t *Tracker) identifyAll() {
-	t.stated = t.stated[:0]
-	for _, d := range t.Devices {
-		id := d.identity
-		id.site = d.Cluster // A silent GPU may be in a cluster that is named after its site.
-		if r := d.identityRow(); r != nil && d.Reporting(t.step.Time) {
-			id = t.identityIn(r)
-			id.site = t.step.SiteOf(r)
-		}
-		t.stated = append(t.stated, id)
-	}
-	separateNamesakes(t.stated)
-
-	clusters, isOld := map[source.NodeKey]string{}, map[source.NodeKey]bool{}
-	for i, d := range t.Devices {
-		id := &t.stated[i]
-		cluster := id.Cluster
-		if cluster == "" && id.Node == d.Node {
-			cluster = d.Cluster
-			isOld[id.nodeKey()] = true
-		}
-		clusters[id.nodeKey()] = max(clusters[id.nodeKey()], cluster)
-	}
-	t.step.Resolve(clusters, isOld)
-	for i, d := range t.Devices {
-		id := t.stated[i]
-		id.Cluster = clusters[id.nodeKey()]
-		if d.Reporting(t.step.Time) {
-			t.identify(d, id)
-		} else {
-			d.Cluster = id.Cluster
-		}
-		d.isTwin = d.hasTwin(&t.step.Config)
-	}
-}
-
-// separateNamesakes makes the site the cluster of the nodes whose name is used at several sites. GPUs of different
-// sites then have the same index.
-func separateNamesakes(gpus []identity) {
-	type place struct{ node, index string }
-	siteAt := map[place]string{}
-	isShared := map[string]bool{}
-	for _, id := range gpus {
-		if at := (place{id.Node, id.Index}); id.site != "" {
-			siteAt[at] = cmp.Or(siteAt[at], id.site)
-			isShared[id.Node] = isShared[id.Node] || siteAt[at] != id.site
-		}
-	}
-	for i, id := range gpus {
-		if id.Cluster == "" && isShared[id.Node] {
-			gpus[i].Cluster = id.site
 		}
 	}
 }

@@ -46,6 +46,7 @@ type run struct {
 
 	title, queue string
 	serves       bool // It has been seen to be a server; see isService.
+	beganUnnamed bool // Its cluster has got a name only since its start.
 
 	// One of its last pods and nodes, by which its end is recognized.
 	holder, node string

@@ -64,7 +64,7 @@ func Metrics() []string {
 }
 
 func (r *run) labels(more ...string) []string {
-	return slices.Concat([]string{"cluster", r.Cluster, "run", r.id}, r.owner, more)
+	return slices.Concat([]string{"cluster", r.recordedCluster(), "run", r.id}, r.owner, more)
 }
 
 // add adds an amount to a series of a run, and to the sum of the run's team.
@@ -136,12 +136,13 @@ func (t *Tracker) recordHolding(r *run, h *ledger.Holding, p progress.Status) {
 		t.add(r, MetricNodeSeconds, TeamNodeSeconds, float64(len(h.Nodes))*t.seconds)
 	}
 	if p.CountsIterations {
-		t.out.AddTotal(metricPause, p.Pause.Seconds(), r.labels("late", output.Flag(p.IsLate))...)
+		// Rules join this series with the ledger, so it has the ledger's name for the cluster.
+		t.out.AddTotal(metricPause, p.Pause.Seconds(), r.labels("cluster", r.Cluster, "late", output.Flag(p.IsLate))...)
 	}
 	if p.IsStopped {
 		t.out.AddTotal(metricStop, t.now-p.Pause.Seconds(), r.labels()...)
 	}
 	if p.Rate > 0 {
-		t.out.AddTotal(metricRate, p.Rate, r.labels()...)
+		t.out.AddTotal(metricRate, p.Rate, r.labels("cluster", r.Cluster)...) // It is joined with metricPause.
 	}
 }

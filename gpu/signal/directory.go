@@ -166,7 +166,7 @@ func (dir *directory) find(cluster string, names ...name) *subject {
 // nodeOf returns the node of a row, and the time at which it booted or 0. A node without GPUs gets the row's own
 // labels.
 func (dir *directory) nodeOf(r *source.Row) (_ *subject, bootTime int64) {
-	cluster := r.First(dir.step.Config.ClusterLabels)
+	cluster := dir.step.SenderCluster(r)
 	node := r.Node(&dir.step.Config)
 	host := r.Host()
 	hostName := r.First(r.Labels.Host)
@@ -215,7 +215,7 @@ func (dir *directory) locatePort(key *signalKey, r *source.Row) bool {
 
 // locateLoop sets the labels of a row's coolant loop.
 func (dir *directory) locateLoop(key *signalKey, r *source.Row) {
-	key.cluster = r.First(dir.step.Config.ClusterLabels)
+	key.cluster = dir.step.SenderCluster(r)
 	key.rack = cmp.Or(r.First(r.Labels.Rack), r.First(dir.step.Config.RackLabels))
 	key.cdu = r.First(r.Labels.CDU)
 	key.loop = r.First(r.Labels.Loop)
@@ -233,7 +233,7 @@ func (dir *directory) workloadOf(r *source.Row) *subject {
 	node, _ := dir.nodeOf(r)
 	if c := r.Claims(); c.Job != "" || c.Pod.Name != "" {
 		// The pod's stem may be the name of its workload.
-		return dir.find(cmp.Or(r.First(dir.step.Config.ClusterLabels), node.cluster), name{kind: jobName, name: c.Job},
+		return dir.find(cmp.Or(dir.step.SenderCluster(r), node.cluster), name{kind: jobName, name: c.Job},
 			name{podName, c.Pod.Namespace, c.Pod.Name}, name{workloadName, c.Pod.Namespace, c.Stem().Name})
 	}
 	return dir.find(node.cluster, name{gpuName, node.node, r.First(r.Labels.Index)})

@@ -36,8 +36,8 @@ func (f *feed) gpuCluster() string {
 
 // Resolve matches the schedulers with the nodes of the GPU inventory, and must follow each Advance. The keys of nodes
 // are as the exporters state them. Each value is the cluster that the node has so far. Resolve updates those values.
-// isOld has the unlabeled nodes that an earlier step has recorded.
-func (s *Step) Resolve(nodes map[NodeKey]string, isOld map[NodeKey]bool) {
+// sites has the names for nodes that no scheduler mentions. A step that has been recorded gets no further names.
+func (s *Step) Resolve(nodes, sites map[NodeKey]string, isRecorded bool) {
 	stated := slices.SortedFunc(maps.Keys(nodes), func(a, b NodeKey) int {
 		return cmp.Or(strings.Compare(a.Node, b.Node), strings.Compare(a.Cluster, b.Cluster))
 	})
@@ -48,7 +48,9 @@ func (s *Step) Resolve(nodes map[NodeKey]string, isOld map[NodeKey]bool) {
 	for _, c := range schedulers {
 		c.findCluster(nodes)
 	}
-	s.nameClusters(schedulers, nodes, isOld)
+	if !isRecorded {
+		s.nameClusters(schedulers, nodes)
+	}
 	for _, c := range schedulers {
 		for _, key := range c.nodes {
 			if key.Cluster == "" && c.cluster != "" {
@@ -59,6 +61,9 @@ func (s *Step) Resolve(nodes map[NodeKey]string, isOld map[NodeKey]bool) {
 
 	s.mentions = make(map[NodeKey][]mention, len(nodes))
 	for _, key := range stated {
+		if len(mentions[key]) == 0 {
+			nodes[key] = cmp.Or(nodes[key], sites[key])
+		}
 		resolved := NodeKey{nodes[key], key.Node}
 		if len(mentions[key]) >= len(s.mentions[resolved]) { // The silent GPUs of a node may state another cluster.
 			s.mentions[resolved] = mentions[key]
@@ -163,22 +168,15 @@ func (c *scheduler) findCluster(nodes map[NodeKey]string) {
 	}
 }
 
-// nameClusters names the clusters of the schedulers that their GPUs' labels do not tell apart. A new name cuts runs and
-// failures in two, so the largest one that has been recorded without a name stays so.
-func (s *Step) nameClusters(schedulers []*scheduler, nodes map[NodeKey]string, isOld map[NodeKey]bool) {
+// nameClusters names the clusters of the schedulers that their GPUs' labels do not tell apart.
+func (s *Step) nameClusters(schedulers []*scheduler, nodes map[NodeKey]string) {
 	var unlabeled []*scheduler
-	var eldest *scheduler
 	for _, c := range schedulers {
 		if slices.ContainsFunc(c.nodes, func(key NodeKey) bool { return key.Cluster == "" }) {
 			unlabeled = append(unlabeled, c)
 		}
-		wasRecorded := c.isUnnamed() && slices.ContainsFunc(c.nodes, func(key NodeKey) bool { return isOld[key] })
-		if wasRecorded && (eldest == nil || len(c.nodes) > len(eldest.nodes)) {
-			eldest = c
-		}
 	}
-	needsName := func(c *scheduler) bool { return c.isUnnamed() && c != eldest }
-	if len(unlabeled) < 2 || !slices.ContainsFunc(unlabeled, needsName) {
+	if len(unlabeled) < 2 || !slices.ContainsFunc(unlabeled, (*scheduler).isUnnamed) {
 		return
 	}
 	rivals := s.findRivals(unlabeled)
@@ -188,7 +186,7 @@ func (s *Step) nameClusters(schedulers []*scheduler, nodes map[NodeKey]string, i
 		isTaken[name] = true
 	}
 	for _, c := range unlabeled {
-		if !needsName(c) || !slices.ContainsFunc(c.feeds, func(f *feed) bool { return rivals[f.scheduler] }) {
+		if !c.isUnnamed() || !slices.ContainsFunc(c.feeds, func(f *feed) bool { return rivals[f.scheduler] }) {
 			continue
 		}
 		name := c.label
@@ -282,7 +280,7 @@ func (s *Step) placeFeeds(feeds []*feed, schedulers []*scheduler) {
 		}
 	}
 	for l, c := range ownersOfSites(schedulers) {
-		s.clusterOfSite[l] = c.cluster
+		s.clusterOfSite[l] = cmp.Or(c.cluster, s.clusterOfSite[l])
 	}
 	s.clusterOfLabel, s.listing = map[string]string{}, map[lister]bool{}
 	for _, f := range feeds {

@@ -394,7 +394,8 @@ func (t *table) labelSet(id uint64, ls rules.LabelReader) *LabelSet {
 		r.identify(t.cfg)
 		c.byKey[set.key] = set
 	}
-	if len(t.read.Presence) > 0 && set.First(t.cfg.ClusterLabels) == "" {
+	mayHaveSite := len(t.read.Presence) > 0 || t.read.Traits&isSignal != 0
+	if mayHaveSite && set.First(t.cfg.ClusterLabels) == "" {
 		set.keepCommon(ls, t.read.Schema, !exists)
 	}
 	t.newIDs[id] = set

@@ -1,6 +1,7 @@
 package source
 
 import (
+	"cmp"
 	"regexp"
 	"slices"
 	"strings"
@@ -39,7 +40,7 @@ func findSites(feeds []*feed) map[labels.Label]bool {
 	return sites
 }
 
-// SiteOf returns the value of the label that ties an exporter's row to one of several schedulers, or "".
+// SiteOf returns the value of the label that ties an exporter's row to one of several sites, or "".
 func (s *Step) SiteOf(r *Row) string {
 	var best labels.Label
 	for _, l := range r.others {
@@ -50,6 +51,67 @@ func (s *Step) SiteOf(r *Row) string {
 	return best.Value
 }
 
+// Exporters also have labels that describe a GPU or its workload, and the labels of sites have customary names.
+var (
+	deviceLabel    = regexp.MustCompile(`(?i)container|device|gpu|uid|hash|version|app|label_`)
+	usualSiteLabel = regexp.MustCompile(`(?i)site|^dc$|data_?cent|region|location|cluster`)
+)
+
+// siteLabelsWhere returns the names of the row's further labels that match, and that can be those of a site.
+func (r *Row) siteLabelsWhere(matches func(labels.Label) bool) (names []string) {
+	for _, l := range r.others {
+		if matches(l) && !shardLabel.MatchString(l.Name) && !deviceLabel.MatchString(l.Name) {
+			names = append(names, l.Name)
+		}
+	}
+	return names
+}
+
+// SiteLabelsWith returns the labels from which an exporter's row may have got the name of its cluster.
+func (r *Row) SiteLabelsWith(cluster string) []string {
+	return r.siteLabelsWhere(func(l labels.Label) bool { return l.Value == cluster })
+}
+
+// SiteLabelsAgainst returns the labels that may tell the sites of two exporters' rows apart.
+func (r *Row) SiteLabelsAgainst(other *Row) []string {
+	return r.siteLabelsWhere(func(l labels.Label) bool {
+		theirs := other.other(l.Name)
+		return theirs != "" && theirs != l.Value
+	})
+}
+
+// AddSite notes a site that only exporters show, unless it has no name. It must precede Resolve.
+func (s *Step) AddSite(label, name string) {
+	if l := (labels.Label{Name: label, Value: name}); name != "" {
+		s.sites[l], s.clusterOfSite[l] = true, name
+	}
+}
+
+// AddSitesOf chooses one of some labels, and calls AddSite with its value in each row that is not nil.
+func (s *Step) AddSitesOf(rows []*Row, candidates []string) {
+	if len(candidates) == 0 {
+		return
+	}
+	slices.SortFunc(candidates, func(a, b string) int {
+		return cmp.Or(cmp.Compare(len(a), len(b)), strings.Compare(a, b))
+	})
+	candidates = slices.Compact(candidates)
+	label := candidates[max(0, slices.IndexFunc(candidates, usualSiteLabel.MatchString))]
+	for _, r := range rows {
+		if r != nil {
+			s.AddSite(label, r.other(label))
+		}
+	}
+}
+
+// SenderCluster returns the cluster label of a signal's row, or else the cluster that is named after its site.
+func (s *Step) SenderCluster(r *Row) string {
+	if label := r.First(s.Config.ClusterLabels); label != "" {
+		return label
+	}
+	return s.ClusterOf(r)
+}
+
 // isAtOtherSite reports whether a cluster is named after a site that is not the feed's.
 func (s *Step) isAtOtherSite(f *feed, cluster string) bool {
 	return slices.ContainsFunc(f.siteLabels, func(l labels.Label) bool {
@@ -57,8 +119,8 @@ func (s *Step) isAtOtherSite(f *feed, cluster string) bool {
 	})
 }
 
-// keepCommon is called with each series of an exporter's label set. It keeps the further labels on which all of them
-// agree, which include the external labels. Unlike those of a scheduler, they do not make series distinct.
+// keepCommon is called with each series of an exporter's or a signal's label set. It keeps the further labels on which
+// all of them agree, which include the external labels. Unlike those of a scheduler, they do not make series distinct.
 func (s *LabelSet) keepCommon(ls rules.LabelReader, schema *Schema, isFirst bool) {
 	if !isFirst {
 		s.others = slices.DeleteFunc(s.others, func(l labels.Label) bool { return ls.Get(l.Name) != l.Value })

@@ -1,0 +1,33 @@
+package failure
+
+import (
+	"cmp"
+
+	"github.com/varvedb/varve/gpu/allocation"
+	"github.com/varvedb/varve/gpu/source"
+)
+
+// Name moves the stage's state to the clusters that have just got a name. Failures keep their IDs.
+func (t *Tracker) Name(naming allocation.Naming) {
+	for _, f := range t.failures {
+		f.Cluster = naming.OfNode(f.Cluster, f.Node)
+	}
+	allocation.Rekey(t.nodes, func(key source.NodeKey, _ *node) source.NodeKey {
+		key.Cluster = naming.OfNode(key.Cluster, key.Node)
+		return key
+	})
+	for key, n := range t.nodes {
+		n.key = key
+	}
+	allocation.Rekey(t.blocks, func(key blockKey, b block) blockKey {
+		key.job.Cluster = naming.OfWorkload(key.job.Cluster, key.job.WorkloadKey)
+		if isOfJob := b.failure != nil && b.failure.Node == ""; isOfJob {
+			b.failure.Cluster = cmp.Or(b.failure.Cluster, key.job.Cluster)
+		}
+		return key
+	})
+	allocation.Rekey(t.victims, func(w allocation.Workload, f *Failure) allocation.Workload {
+		w.Cluster = f.Cluster
+		return w
+	})
+}
