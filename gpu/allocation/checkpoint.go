@@ -57,6 +57,7 @@ func (l Lease) save(out *output.Writer) {
 		"holder", l.Key.Name, "peers", l.Peers.replica, "basis", l.basis, "scheduled", strconv.FormatBool(l.scheduled),
 		"share", strconv.FormatFloat(l.Share, 'g', -1, 64), "unused", strconv.FormatBool(l.Unused),
 		"described", strconv.FormatBool(l.described), "was_labeled", strconv.FormatBool(l.wasLabeled),
+		"described_by", strconv.Itoa(l.describedBy),
 	}, l.Labels...)...)
 }
 
@@ -72,7 +73,7 @@ func OwnerIn(r output.Record, teamLabels []string) *Owner {
 func leaseIn(r output.Record, teamLabels []string) Lease {
 	share, _ := strconv.ParseFloat(r.Get("share"), 64)
 	o := OwnerIn(r, teamLabels)
-	o.described = r.Get("described") == "true"
+	o.described, o.describedBy = r.Get("described") == "true", int(r.Int("described_by"))
 	return Lease{
 		Owner: o, basis: r.Get("basis"), Confirmed: r.Time(), scheduled: r.Get("scheduled") == "true",
 		Share: share, Unused: r.Get("unused") == "true", wasLabeled: r.Get("was_labeled") == "true",
@@ -118,7 +119,7 @@ func (t *Tracker) Restore(devices []*inventory.Device, records output.Records, d
 	t.loadGPUs(records)
 	for _, r := range records[recordDeleted] {
 		if d := t.byID[r.Get("uuid")]; d != nil {
-			d.Leases = append(d.Leases, Lease{Owner: &Owner{Key: workloadIn(r)}, scheduled: true})
+			d.deleted = append(d.deleted, workloadIn(r))
 		}
 	}
 	t.Run(devices, func(*GPU) bool { return false }, discard) // No state depends on which GPUs are omitted.

@@ -37,13 +37,13 @@ const (
 // Pays reports whether the owner still counts as holding the GPU.
 func (l Lease) Pays() bool { return l.basis != dormant }
 
-// renewLeases gives a GPU to the holders that its exporter names. A holder that its scheduler no longer describes,
-// or describes in two ways, keeps its team and name.
+// renewLeases gives a GPU to the holders that its exporter names. A holder that its scheduler no longer fully
+// describes, or describes in two ways, keeps its team and name.
 func (t *Tracker) renewLeases(d *GPU) {
 	renewed := make([]Lease, 0, 8)
 	for i, h := range d.Holders {
 		next := Lease{Owner: h.Owner, basis: byExporter, Confirmed: t.step.Time, scheduled: t.runsOn(d, h.Key)}
-		if last := d.lease(h.Key); last != nil && last.described && !h.described {
+		if last := d.lease(h.Key); last != nil && h.knowsLessThan(last.Owner) {
 			next.Owner = last.Owner
 			next.basis = byMemory
 			d.Holders[i].Owner = last.Owner

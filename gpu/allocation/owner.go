@@ -74,6 +74,8 @@ type Owner struct {
 	Peers     PeerGroup
 	IsService bool // Its controller keeps replicas running, as a Deployment does.
 	described bool // A scheduler has contributed to the labels.
+	// describedBy is the number of the scheduler's metrics that have.
+	describedBy int
 }
 
 // PeerGroup identifies the GPUs of a cluster that work in step: those of a job, or of one replica of a service.
@@ -135,15 +137,17 @@ type Holder struct {
 // findHolders sets the holders that the exporters name for a GPU. An owner that several scrapes report counts once.
 func (t *Tracker) findHolders(d *GPU) {
 	d.Holders = nil
-	d.Overruled, d.deleted = nil, nil
-	if !d.Reporting(t.step.Time) {
+	d.Overruled = nil
+	if !d.Reporting(t.step.Time) { // The labels will be the same after a restart of the exporter.
 		return
 	}
+	deleted := d.deleted
+	d.deleted = nil
 	add := func(r *source.Row) {
 		if d.IsCrowded() { // The one row that the GPU inventory has kept is no better than the dropped rows.
 			return
 		}
-		if key := r.Claims().Key(); t.hasLeft(d, key) {
+		if key := r.Claims().Key(); t.hasLeft(d, key, slices.Contains(deleted, key)) {
 			d.Overruled = append(d.Overruled, key)
 		} else {
 			d.Holders = addHolder(d.Holders, t.ownerOf(d, r), r)
@@ -176,8 +180,9 @@ func showsTakenPartition(r *source.Row) bool {
 	return isPartitionMemory && r.IdlePartitionBytes > 0 && r.Value > r.IdlePartitionBytes
 }
 
-// hasLeft reports whether a pod or job has ended, although an exporter names it.
-func (t *Tracker) hasLeft(d *GPU, key source.WorkloadKey) bool {
+// hasLeft reports whether a pod or job has ended, although an exporter names it. wasDeleted says that it had been
+// found deleted at the last step.
+func (t *Tracker) hasLeft(d *GPU, key source.WorkloadKey, wasDeleted bool) bool {
 	node := d.Host.NodeKey
 	if t.step.IsRunning(node, key) {
 		return false
@@ -185,9 +190,10 @@ func (t *Tracker) hasLeft(d *GPU, key source.WorkloadKey) bool {
 	if len(t.step.On(t.step.Ended, node, key)) > 0 {
 		return true
 	}
-	if !key.IsJob() { // A pod that is deleted is never listed as ended, but only lacks in the newer scrape.
+	if !key.IsJob() { // A pod that is deleted is never listed as ended, but only lacks in the later scrapes.
 		l := d.lease(key)
-		isDeleted := l != nil && l.scheduled && d.Host.asOf > d.SampleTime
+		wasListed := wasDeleted || (l != nil && l.scheduled)
+		isDeleted := wasListed && (d.Host.asOf > d.SampleTime || t.step.RulesOut(node, key))
 		if isDeleted {
 			d.deleted = append(d.deleted, key)
 		}

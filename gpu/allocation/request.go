@@ -304,8 +304,7 @@ func (t *Tracker) leaseByRequest(q Request, d *GPU, last *Lease) Lease {
 	if last != nil {
 		// The exporter may have known more about the workload. Otherwise the scheduler's latest description counts.
 		next.wasLabeled = last.wasLabeled || last.basis != byRequest
-		lostDescription := last.described && !o.described
-		knowsLess := q.row.IsLastKnown || !o.IsNamed() || lostDescription
+		knowsLess := q.row.IsLastKnown || !o.IsNamed() || o.knowsLessThan(last.Owner)
 		if next.wasLabeled || knowsLess {
 			o = last.Owner
 		}

@@ -47,10 +47,24 @@ func (t *Tracker) ownerOf(d *GPU, r *source.Row) *Owner {
 		replica, isService := t.step.ReplicaOf(c, listing)
 		o = newOwner(key, values, replica)
 		o.IsService = isService
-		o.described = len(info) > 0
+		o.described, o.describedBy = len(info) > 0, countMetrics(info)
 	}
 	r.Cache.Owner = cachedOwner{owner: o, joined: append([]*source.LabelSet(nil), joined...), descriptions: len(info)}
 	return o
+}
+
+// countMetrics returns the number of different metrics that some rows are of.
+func countMetrics(rows []*source.Row) int {
+	metrics := map[string]bool{}
+	for _, r := range rows {
+		metrics[r.Selector[0].Value] = true
+	}
+	return len(metrics)
+}
+
+// knowsLessThan reports whether a metric that has described an earlier owner has fallen silent.
+func (o *Owner) knowsLessThan(earlier *Owner) bool {
+	return (earlier.described && !o.described) || o.describedBy < earlier.describedBy
 }
 
 func (t *Tracker) appendWithTargets(sets []*source.LabelSet, rows ...*source.Row) []*source.LabelSet {

@@ -42,6 +42,7 @@ type feed struct {
 
 	listsNodes    bool // It has facts even when nothing is running, so having none means that it is down.
 	runsWorkloads bool
+	runsPods      bool
 
 	// Step.Resolve sets these at each step.
 	gpuNodes map[NodeKey]string // The name by which it mentions each.
@@ -152,6 +153,7 @@ func (f *feed) add(r *Row, node string) {
 	f.rows = append(f.rows, Row{LabelSet: r.LabelSet, Read: r.Read, Value: r.Value, feed: f})
 	f.listsNodes = f.listsNodes || r.Traits&ListsNodes != 0
 	f.runsWorkloads = f.runsWorkloads || r.Field == fieldWorkloadRunning
+	f.runsPods = f.runsPods || (r.Field == fieldWorkloadRunning && !r.Claims().Key().IsJob())
 	if node != "" {
 		f.nodes[node] = true
 	}

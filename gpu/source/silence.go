@@ -21,6 +21,20 @@ func (r *Row) outlastsSilence() bool {
 	return isDown || isAmount || r.Traits&HasReason != 0 || r.Field == fieldNodeAlias
 }
 
+// RulesOut reports whether a pod that is not running is known not to exist. That takes a scrape job that lists both its
+// node and running pods, and none of whose shards is silent.
+func (s *Step) RulesOut(node NodeKey, pod WorkloadKey) bool {
+	listsAll := func(m mention) bool {
+		for _, f := range s.feeds {
+			if f.job() == m.feed.job() && f.currentUntil() < s.Time {
+				return false
+			}
+		}
+		return m.feed.listsNodes && m.feed.runsPods
+	}
+	return slices.ContainsFunc(s.mentions[node], listsAll) && len(s.On(s.Pending, node, pod)) == 0
+}
+
 // description is a row of FieldNamespaceInfo at the last step that had it.
 type description struct {
 	Row
