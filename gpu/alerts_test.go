@@ -165,7 +165,8 @@ func TestWhatNamesAWorkloadKeepsTheLabelsOfItsTeam(t *testing.T) {
 	for _, job := range []struct {
 		name        string
 		utilization float64
-	}{{"idle", 0}, {"straggling", 100}} {
+		extraWatts  int
+	}{{"idle", 0, 0}, {"straggling", 100, 400}} {
 		for i := range 4 {
 			ls := fmt.Sprintf(`UUID="%d-%s", gpu="%[1]d", Hostname="n%[3]v", pod="secret-%[2]s", namespace="secret", `+
 				`cost_center="secret", account="secret"`, i, job.name, job.utilization)
@@ -174,7 +175,7 @@ func TestWhatNamesAWorkloadKeepsTheLabelsOfItsTeam(t *testing.T) {
 			// GPU 0 has half the clock and a third of the power of its peers, which makes it the busy job's straggler.
 			db.Constant("DCGM_FI_DEV_SM_CLOCK{"+ls+"}", 0, 70, float64(990+990*min(i, 1)))
 			db.Scrape("DCGM_FI_DEV_POWER_USAGE{"+ls+"}", 0, 70, 1, func(m int) float64 {
-				return float64(200 + 400*min(i, 1) + m%2)
+				return float64(200 + job.extraWatts*min(i, 1) + m%2)
 			})
 		}
 	}

@@ -161,6 +161,7 @@ func (m *Model) Diagnose(ctx context.Context, query rules.QueryFunc, at time.Tim
 	}
 	d.checkIgnored(rows, t.inventory.Skipped)
 	d.checkCrowded(t.inventory.Devices)
+	d.checkContradicted(t.inventory.Devices)
 	if d.Silent() {
 		d.explainSilence(p.OtherTenants)
 	} else {
@@ -244,6 +245,7 @@ func (d *doctor) checkExporter(from source.Reader, rows []*source.Row) {
 		}
 	}
 	for id, g := range devices {
+		d.has[gpuField{id, source.FieldUtilization}] = source.IsFinite(g.Reading(source.FieldUtilization))
 		// A GPU that is divided by MIG (Multi-Instance GPU) has series of instances, but no utilization.
 		isMIG := slices.ContainsFunc(g.Info, (*source.Row).IsOfInstance) && !d.has[gpuField{id, source.FieldUtilization}]
 		d.has[gpuField{id, inMIGMode}] = isMIG
@@ -568,6 +570,17 @@ func (d *doctor) checkCrowded(devices []*inventory.Device) {
 		"The model ignores the workload labels of GPUs with more than %d workloads, or more than its memory holds. It "+
 			"has found %d, such as %s on %s.",
 		inventory.MaxClaims, len(crowded), crowded[0].ID, crowded[0].Node)
+}
+
+// checkContradicted reports a GPU whose utilization the model does not believe.
+func (d *doctor) checkContradicted(devices []*inventory.Device) {
+	for _, g := range devices {
+		if r := g.Contradicted; r != nil && !g.IsFaulty() {
+			d.reportOnce("If this lasts, correct the exporter, its driver or the relabeling. Teams still pay for what "+
+				"they hold.", "The model ignores %s where the other readings of a GPU show work, such as on %s of %s.",
+				r.Scan.Inputs[0][0].Value, g.ID, g.Node)
+		}
+	}
 }
 
 // explainSilence says why no GPU is reporting.

@@ -632,16 +632,16 @@ func TestHealthCodes(t *testing.T) {
 	}
 }
 
-// After NVIDIA/DCGM#226 and NVIDIA/gpu-operator#614. Reading both metrics by default would cost every fleet a query.
+// After NVIDIA/DCGM#226 and NVIDIA/gpu-operator#614.
 func TestEngineActivityInPlaceOfUtilization(t *testing.T) {
 	t.Parallel()
 	db := memDB{}
 	addPage(db, `DCGM_FI_DEV_GPU_TEMP{UUID="GPU-01",namespace="ml",pod="notebook-0"} 40
 		DCGM_FI_PROF_GR_ENGINE_ACTIVE{UUID="GPU-01",namespace="ml",pod="notebook-0"} 0`, 0, 9)
 	const source = `{source: dcgm, fields: {utilization_ratio: [{metric: 'DCGM_FI_PROF_GR_ENGINE_ACTIVE{GPU_I_ID=""}'}]}}`
-	for file, state := range map[string]string{"": ledger.Busy, source: ledger.Idle} {
+	for _, file := range []string{"", source} {
 		o := gputest.Replay(t, modelSpec(t, gpu.DefaultConfig(), file), db, minute(0), minute(9))
-		assert.Equal(t, map[string]float64{state + "/ml/notebook": 600}, ledgerUntil(o, 9))
+		assert.Equal(t, map[string]float64{"idle/ml/notebook": 600}, ledgerUntil(o, 9))
 	}
 }
 

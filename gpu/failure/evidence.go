@@ -124,7 +124,7 @@ func (t *Tracker) setHost(n *node, h *allocation.Host) {
 func (t *Tracker) currentFaults(n *node, isUnmonitored bool) (faults []inventory.Fault) {
 	h := n.host
 	for _, d := range h.GPUs {
-		if d.Reporting(t.step.Time) {
+		if d.Reporting(t.step.Time) || d.HasEvidence {
 			faults = d.AppendFaults(faults, t.step.Time, d.Withdrawn)
 		} else if hasVanished(d) {
 			missing := inventory.OwnFault(inventory.KindDisabling, inventory.ReasonMissing, t.onset(d.SampleTime))

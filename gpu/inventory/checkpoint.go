@@ -19,7 +19,7 @@ const (
 	recordXID      = "xid"        // Its last XID. As in metricXID, an inherited one is stored without a time.
 	recordEnergy   = "energy"     // The last known reading, while the exporter reports none, or 0.
 	recordPower    = "power"      // The same, so that a GPU whose power has dropped to 0 stays frozen.
-	recordPercent  = "percent"    // A field of Device.inPercent. The value is 1.
+	recordPercent  = "percent"    // An entry of Device.inPercent. The value is 1.
 	recordWidest   = "pcie_width" // The most PCIe lanes that it has used, while it uses fewer.
 )
 
@@ -50,8 +50,8 @@ func (d *Device) save(out *output.Writer) {
 	if d.presence == present && math.IsNaN(d.Reading(source.FieldPower)) && !math.IsNaN(d.last.power) {
 		out.Save(recordPower, d.last.power)
 	}
-	for _, f := range d.inPercent {
-		out.Save(recordPercent, 1, "field", string(f))
+	for _, name := range d.inPercent {
+		out.Save(recordPercent, 1, "field", name)
 	}
 	if d.widest > source.Known(d.Reading(source.FieldPCIeWidth), 0) {
 		out.Save(recordWidest, d.widest)
@@ -117,7 +117,7 @@ func (d *Device) loadHealth(r output.Record, step int64) {
 	case recordPower:
 		d.last.power = r.Value
 	case recordPercent:
-		d.inPercent = append(d.inPercent, source.Field(r.Get("field")))
+		d.inPercent = append(d.inPercent, r.Get("field"))
 	case recordWidest:
 		d.widest = r.Value
 	}
@@ -158,5 +158,5 @@ func (t *Tracker) Reobserve(in *source.Input) {
 		}
 	}
 	t.sweep()
-	t.identifyAll()
+	t.interpret()
 }

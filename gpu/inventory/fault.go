@@ -33,8 +33,9 @@ func OwnFault(kind FaultKind, reason string, since int64) Fault {
 	return Fault{Statement: source.Statement{Reason: reason, Source: OwnSource}, Kind: kind, Since: since}
 }
 
-// AppendFaults appends the faults that the samples of a reporting GPU show at a time. If its scheduler has withdrawn
-// the GPU, any recent XID counts, because a harmless code often overwrites the fatal one.
+// AppendFaults appends the faults that the samples of a GPU show at a time. The GPU must report or have evidence. If
+// its scheduler has withdrawn it, any recent XID counts, because a harmless code often overwrites the fatal one between
+// two scrapes.
 func (d *Device) AppendFaults(faults []Fault, now int64, isWithdrawn bool) []Fault {
 	add := func(kind FaultKind, reason string, since int64) {
 		f := OwnFault(kind, reason, since)

@@ -38,7 +38,7 @@ type Device struct {
 	reportedSince int64   // Since when the exporter has declared it unhealthy.
 	widest        float64 // The most PCIe lanes that it has used in its slot.
 
-	inPercent []source.Field // The ratios that its exporter sends in percent; see percent.go.
+	inPercent []string // The ratios that its exporter sends in percent; see ratioName.
 
 	observation
 }
@@ -58,6 +58,10 @@ type history struct {
 	changes        int // Consecutive samples since the latched fault in which the vitals have changed.
 
 	xidSeen int64 // The last sample with an XID since the GPU was reset.
+
+	counter float64 // The energy counter in its newest sample, or 0.
+	// replaced holds the last two samples in which another metric has contradicted its utilization, the newer first.
+	replaced [2]int64
 }
 
 // identity holds the labels of a GPU.
@@ -82,8 +86,8 @@ type observation struct {
 
 	fields                   []*source.Row // The rows that Observe has yet to sort into the lists below.
 	partitionInfo            []*source.Row
-	Utilizations             []*source.Row // All rows of FieldUtilization. An exporter may have one for each pod.
-	xids                     []*source.Row
+	Utilizations             []*source.Row // The rows of its utilization. An exporter may have one for each pod.
+	xids                     []*source.Row // All rows of FieldXID, including its evidence.
 	Holds                    []*source.Row // The rows of FieldHolder.
 	Grants                   []*source.Row // The cores and memory that a scheduler has given each holder.
 	checks                   []*source.Row // The failed health checks.
@@ -93,8 +97,13 @@ type observation struct {
 	unhealthy                bool
 	ignoredClaims            int // See limitClaims.
 
+	HasEvidence  bool        // A sample since the previous step has an error, even if the GPU no longer reports.
+	Contradicted *source.Row // The utilization that its other readings contradict, if no metric replaces it.
+	joules       float64     // What its energy counter has added since the previous step, or NaN.
+
 	// Record derives these fields. The exporter of a frozen or lost GPU only repeats old readings, so they are NaN then.
 	Utilization, Power float64
+	MeanPower          float64            // Unlike Power, it gives the energy of the step.
 	warnings           []source.Statement // The thresholds that its readings exceed.
 }
 
@@ -108,8 +117,12 @@ func (o *observation) reset() {
 	}
 	o.unhealthy = false
 	o.ignoredClaims = 0
+	o.HasEvidence = false
+	o.Contradicted = nil
+	o.joules = 0
 	o.Utilization = math.NaN()
 	o.Power = math.NaN()
+	o.MeanPower = math.NaN()
 	o.warnings = nil
 }
 
@@ -196,7 +209,8 @@ func (d *Device) update(step *source.Step) {
 	for _, r := range d.Info {
 		newest = max(newest, source.Millis(r.Value))
 	}
-	if newest > d.SampleTime {
+	hasNewSample := newest > d.SampleTime
+	if hasNewSample {
 		if d.SampleTime != 0 {
 			// The estimate rises to a longer gap at once, but falls by at most a quarter with each sample.
 			gap := newest - d.SampleTime
@@ -205,16 +219,21 @@ func (d *Device) update(step *source.Step) {
 		d.PreviousTime = d.SampleTime
 		d.SampleTime = newest
 		d.updateVitals()
-		d.updateXID()
+		d.meter()
+	}
+	seenAt := d.SampleTime
+	if !hasNewSample && d.HasEvidence { // Its sample is from another HA replica, or from a series that has ended.
+		seenAt = step.Time
+	}
+	if hasNewSample || slices.ContainsFunc(d.xids, (*source.Row).IsEvidence) {
+		d.updateXID(seenAt)
 	}
 	d.updatePresence(step)
-	if d.presence == absent { // A gap does not end what the exporter has reported.
-		return
-	}
-	if !d.unhealthy {
+	switch {
+	case d.unhealthy:
+		d.reportedSince = cmp.Or(d.reportedSince, seenAt)
+	case d.presence != absent: // A gap does not end what the exporter has reported.
 		d.reportedSince = 0
-	} else if d.reportedSince == 0 {
-		d.reportedSince = d.SampleTime
 	}
 }
 

@@ -105,6 +105,7 @@ func (t *Tracker) Observe(at int64, in *source.Input) {
 		d.fields = slices.DeleteFunc(d.fields, d.isNoReading)
 		for _, r := range source.LimitRows(d.fields, MaxClaims) {
 			d.addField(r)
+			d.HasEvidence = d.HasEvidence || r.IsEvidence()
 		}
 	}
 }
@@ -115,7 +116,15 @@ func (t *Tracker) Update() {
 	for _, d := range t.Devices {
 		d.update(t.step)
 	}
+	t.interpret()
+}
+
+// interpret derives what checkpoints omit. The check of a utilization needs the GPU's model.
+func (t *Tracker) interpret() {
 	t.identifyAll()
+	for _, d := range t.Devices {
+		d.checkUtilization()
+	}
 }
 
 // DeviceOf returns the GPU to which Observe has given a row, or nil.
@@ -178,7 +187,7 @@ func (d *Device) addField(r *source.Row) {
 	case r.Traits&source.IsMemory != 0, r.Traits&source.IsProfiled != 0 && r.IsOfInstance():
 		d.PartReadings = d.choose(d.PartReadings, r, samePartition)
 	case r.Field == source.FieldXID:
-		d.xids = d.choose(d.xids, r, func(o *source.Row) bool { return o.First(o.Labels.XID) == r.First(r.Labels.XID) })
+		d.xids = append(d.xids, r)
 	case r.Field == source.FieldUnhealthy:
 		d.unhealthy = true
 	default:

@@ -2,6 +2,7 @@ package inventory
 
 import (
 	"math"
+	"slices"
 	"strconv"
 
 	"github.com/varvedb/varve/gpu/source"
@@ -90,21 +91,59 @@ func (d *Device) maybeReleaseLatch(sign repairSign) {
 	}
 }
 
-// updateXID applies the XIDs of a new sample.
-func (d *Device) updateXID() {
-	newest := event{}
+// reportedXIDs returns the rows that have the GPU's XIDs since the previous step, in any order. Of the current rows,
+// only the largest value of each XID label counts. Otherwise two exporters with different codes would seem to take
+// turns with new errors.
+func (d *Device) reportedXIDs() (rows []*source.Row) {
+	var current []*source.Row
 	for _, r := range d.xids {
-		e := d.eventOf(r)
+		sameSeries := func(o *source.Row) bool { return o.LabelSet == r.LabelSet && o.IsEvidence() != r.IsEvidence() }
+		sameSample := func(o *source.Row) bool { return sameSeries(o) && o.Value == r.Value }
+		isBoth := slices.ContainsFunc(d.xids, sameSample) // It is current, and was scraped since the previous step.
+		switch {
+		case r.IsEvidence() && !isBoth:
+			rows = append(rows, r)
+		case r.IsEvidence(): // Its current row stands for it.
+		case isBoth || !slices.ContainsFunc(d.xids, sameSeries): // Otherwise, newer samples have replaced it.
+			current = d.choose(current, r, func(o *source.Row) bool { return o.First(o.Labels.XID) == r.First(r.Labels.XID) })
+		}
+	}
+	return append(rows, current...)
+}
+
+// supersedes reports whether an XID rather than another becomes the GPU's last one, after last. Of several new errors
+// that is the gravest, so that it shows for a step. The one that has overwritten it follows at the next step.
+func (e event) supersedes(other, last event) bool {
+	isNew, isOtherNew := e.follows(last), other.follows(last)
+	switch {
+	case other.state == noXID:
+		return true
+	case isNew != isOtherNew:
+		return isNew
+	case !isNew && e.time != other.time:
+		return e.follows(other)
+	}
+	return compareXIDs(e.code, other.code) > 0
+}
+
+// updateXID applies the XIDs of new samples. Those without a time of their own count from seenAt.
+func (d *Device) updateXID(seenAt int64) {
+	newest := event{}
+	for _, r := range d.reportedXIDs() {
+		e := d.eventOf(r, seenAt)
 		if e.code <= 0 {
 			continue
 		}
-		if e.follows(d.xid) && xidRank(e.code) > xidRank(d.fault.code) {
-			d.fault = e
-			d.changes = 0
-		}
-		if newest.state == noXID || e.follows(newest) {
+		if e.supersedes(newest, d.xid) {
 			newest = e
 		}
+		if !r.IsEvidence() { // Evidence can be from before a reset.
+			d.xidSeen = d.SampleTime
+		}
+	}
+	if newest.follows(d.xid) && xidRank(newest.code) > xidRank(d.fault.code) {
+		d.fault = newest
+		d.changes = 0
 	}
 
 	// A code is forgotten only after MinSilence, or else a code that a few scrapes lack would return as a new event. The
@@ -112,7 +151,6 @@ func (d *Device) updateXID() {
 	mayForget := d.xid.code == d.fault.code || d.PreviousTime-d.xidSeen >= source.MinSilence.Milliseconds()
 	if newest.state != noXID {
 		d.xid = newest
-		d.xidSeen = d.SampleTime
 	} else if mayForget {
 		d.xid = event{}
 	}
@@ -122,8 +160,8 @@ func (d *Device) updateXID() {
 }
 
 // eventOf returns the XID of a row.
-func (d *Device) eventOf(r *source.Row) event {
-	code, at, isRepeat := d.readXID(r)
+func (d *Device) eventOf(r *source.Row, seenAt int64) event {
+	code, at, isRepeat := d.readXID(r, seenAt)
 	next := xidTransitions[d.xid.state]
 	state := next.change
 	if d.PreviousTime == 0 {
@@ -138,13 +176,13 @@ func (d *Device) eventOf(r *source.Row) event {
 	// However old a fatal XID is, it counts from now on if the GPU has not recovered.
 	isUnreadable := math.IsNaN(d.Reading(source.FieldPower)) && math.IsNaN(d.Reading(source.FieldTemperature))
 	if xidRank(code) > 0 && (d.frozen() || isUnreadable) {
-		return event{state: dated, code: code, time: d.SampleTime}
+		return event{state: dated, code: code, time: seenAt}
 	}
 	return event{state: inherited, code: code}
 }
 
 // readXID returns the code of a row, its time, and whether it occurred before the previous sample.
-func (d *Device) readXID(r *source.Row) (code int, at int64, isRepeat bool) {
+func (d *Device) readXID(r *source.Row, seenAt int64) (code int, at int64, isRepeat bool) {
 	if labeled, err := strconv.Atoi(r.First(r.Labels.XID)); err == nil { // This exporter has the time in the value.
 		at = source.Millis(r.Value)
 		return labeled, at, at <= d.PreviousTime
@@ -152,5 +190,5 @@ func (d *Device) readXID(r *source.Row) (code int, at int64, isRepeat bool) {
 	if code = int(r.Value); code == d.xid.code {
 		return code, d.xid.time, true
 	}
-	return code, d.SampleTime, false
+	return code, seenAt, false
 }

@@ -26,6 +26,15 @@ func percentVote(r *source.Row) int {
 	return 0
 }
 
+// ratioName identifies the metric of a row, because the metrics of one field can have different units. The first one
+// goes by the name of the field.
+func ratioName(r *source.Row) string {
+	if name := r.Selector[0]; name != r.Fields[r.Field][0].Selector[0] {
+		return name.Value
+	}
+	return string(r.Field)
+}
+
 // findPercentages updates Device.inPercent. The GPUs of a node decide by majority, because they share an exporter. If
 // they show nothing, all GPUs with the metric decide. If those show nothing either, the last decision stands.
 func (t *Tracker) findPercentages() {
@@ -57,9 +66,9 @@ func (t *Tracker) findPercentages() {
 			}
 			switch votes := cmp.Or(ofNode[keyOf(r)], ofFleet[r.Read]); {
 			case votes < 0:
-				d.inPercent = slices.DeleteFunc(d.inPercent, func(f source.Field) bool { return f == r.Field })
-			case votes > 0 && !slices.Contains(d.inPercent, r.Field):
-				d.inPercent = append(d.inPercent, r.Field)
+				d.inPercent = slices.DeleteFunc(d.inPercent, func(name string) bool { return name == ratioName(r) })
+			case votes > 0 && !slices.Contains(d.inPercent, ratioName(r)):
+				d.inPercent = append(d.inPercent, ratioName(r))
 			}
 		}
 	}
@@ -67,5 +76,5 @@ func (t *Tracker) findPercentages() {
 
 // isNoReading reports whether a row of the GPU holds something other than a measurement.
 func (d *Device) isNoReading(r *source.Row) bool {
-	return !r.IsReading(r.Value) || (r.Value == 1 && slices.Contains(d.inPercent, r.Field))
+	return !r.IsReading(r.Value) || (r.Value == 1 && len(d.inPercent) > 0 && slices.Contains(d.inPercent, ratioName(r)))
 }

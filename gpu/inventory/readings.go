@@ -18,11 +18,11 @@ func (t *Tracker) Record(out *output.Writer) {
 		out.Begin(d.Location())
 		out.Add(MetricEnergy, d.last.energy) // It stays constant while the GPU is down, so that a reset can be detected.
 		if d.Reporting(t.step.Time) && !d.frozen() && d.latchState() != lost {
-			d.Utilization = t.recordReadings(out, d)
+			d.Utilization = d.withVideo(t.recordReadings(out, d))
 			d.Power = d.Reading(source.FieldPower)
-		}
-		if d.Utilization < BusyThreshold { // A GPU that only encodes or decodes video is at work too.
-			d.Utilization = max(d.Utilization, d.MediaActivity())
+			d.MeanPower = d.meanPower(t.step)
+		} else if d.HasEvidence && !d.Reporting(t.step.Time) {
+			t.recordEvidence(out, d)
 		}
 		d.save(out)
 	}
@@ -110,9 +110,7 @@ func (t *Tracker) recordReadings(out *output.Writer, d *Device) (utilization flo
 	if limit := source.Known(d.Reading(source.FieldPowerLimit), d.RatedPower); limit > 0 {
 		out.MaxTotal(metricPowerLimit, limit, "model", d.Model)
 	}
-	for _, r := range d.checks {
-		t.addReading(out, d, r.RecordedName, 1, "check", r.First(r.Labels.Check))
-	}
+	t.recordChecks(out, d)
 	out.Add(source.ModelPrefix+string(source.FieldMemoryUsed), d.Memory(source.FieldMemoryUsed))
 	out.Add(source.ModelPrefix+string(source.FieldMemoryTotal), d.TotalMemory())
 
@@ -140,6 +138,22 @@ func (t *Tracker) recordReadings(out *output.Writer, d *Device) (utilization flo
 	}
 	out.Add(MetricUtilization, min(1, utilization))
 	return min(1, utilization)
+}
+
+// recordEvidence records the errors in the last samples of a GPU that has fallen silent since the previous step.
+func (t *Tracker) recordEvidence(out *output.Writer, d *Device) {
+	for _, r := range d.readings {
+		if r.IsEvidence() {
+			t.addReading(out, d, r.RecordedName, r.Value)
+		}
+	}
+	t.recordChecks(out, d)
+}
+
+func (t *Tracker) recordChecks(out *output.Writer, d *Device) {
+	for _, r := range d.checks {
+		t.addReading(out, d, r.RecordedName, 1, "check", r.First(r.Labels.Check))
+	}
 }
 
 // addReading records a reading of a GPU, and notes the thresholds that it exceeds.
@@ -171,6 +185,18 @@ func (d *Device) addRecentErrors() {
 			d.readings = d.choose(d.readings, r, func(o *source.Row) bool { return o.Field == r.Field })
 		}
 	}
+}
+
+// withVideo raises a low or unknown utilization, because a GPU that only encodes or decodes video is at work too.
+func (d *Device) withVideo(utilization float64) float64 {
+	if utilization >= BusyThreshold {
+		return utilization
+	}
+	video := d.MediaActivity()
+	if video >= BusyThreshold {
+		return video
+	}
+	return max(utilization, video) // NaN stays.
 }
 
 // MediaActivity returns the activity of the GPU's video engines, which utilization leaves out.

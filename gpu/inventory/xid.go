@@ -1,5 +1,7 @@
 package inventory
 
+import "cmp"
+
 // An XID is an error code of NVIDIA's driver.
 
 // Classes of XID errors. They follow the actions in NVIDIA's XID catalog, https://docs.nvidia.com/deploy/xid-errors/.
@@ -27,6 +29,22 @@ func xidRank(code int) int {
 		return 2
 	}
 	return 0
+}
+
+// compareXIDs orders codes by how much they say about the hardware.
+func compareXIDs(a, b int) int {
+	weight := func(code int) int {
+		switch {
+		case xidRank(code) > 0, xidMayStopJobs(code):
+			return 3 + xidRank(code)
+		case xidWarns(code):
+			return 2
+		case xidClass(code) == classApplication:
+			return 1
+		}
+		return 0
+	}
+	return cmp.Or(cmp.Compare(weight(a), weight(b)), cmp.Compare(a, b))
 }
 
 // xidMayStopJobs reports whether a code is a hardware fault that leaves the GPU usable: a link error, or a contained

@@ -333,7 +333,7 @@ func (l *ledger) bookAll(d *allocation.GPU) {
 		if upTo <= booked {
 			continue
 		}
-		l.book(d, e, upTo-booked, math.Round((upTo-booked)*d.Power))
+		l.book(d, e, upTo-booked, math.Round((upTo-booked)*d.MeanPower))
 		booked = upTo
 	}
 }

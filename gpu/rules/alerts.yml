@@ -450,7 +450,7 @@ groups:
         annotations:
           summary: >-
             The ledger{{ with $labels.cluster }} of {{ . }}{{ end }} differs from the scheduler's {{ $labels.check }} by
-            {{ $value | humanize }} GPU{{ if ne $value 1.0 }}s{{ end }}.
+            {{ $value | printf "%.2f" | reReplaceAll `\.?0+$` "" }} GPU{{ if ne $value 1.0 }}s{{ end }}.
           action: Run varve gpu doctor, which names the nodes and workloads. Until they agree, bills may be wrong.
       - alert: GPUBusyWithoutOwner
         expr: |
@@ -464,7 +464,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: >-
-            No team pays for {{ $value | humanize }} busy GPU{{ if ne $value 1.0 }}s{{ end }}
+            No team pays for {{ $value | printf "%.2f" | reReplaceAll `\.?0+$` "" }} busy
+            GPU{{ if ne $value 1.0 }}s{{ end }}
             {{- with $labels.cluster }} of {{ . }}{{ end }}.
           action: Run varve gpu doctor, which names the nodes. Check that their exporter still names pods or jobs.
       - alert: GPUNodeIncomplete
@@ -553,8 +554,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: >-
-            {{ $labels.workload }} appears to hang: it makes no progress on its {{ $value | humanize }}
-            GPU{{ if ne $value 1.0 }}s{{ end }}.
+            {{ $labels.workload }} appears to hang: it makes no progress on its
+            {{ $value | printf "%.2f" | reReplaceAll `\.?0+$` "" }} GPU{{ if ne $value 1.0 }}s{{ end }}.
           action: Look for the rank that the others wait for, and for port errors. Restart the job from a checkpoint.
       - alert: GPUWorkloadBlocked
         expr: |
@@ -565,9 +566,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: >-
-            {{ $labels.workload }} has held {{ $value | humanize }} GPU{{ if ne $value 1.0 }}s{{ end }} without working
-            since a hardware fault{{ with $labels.failed_node }} on {{ . }}{{ end }}.
+            {{ $labels.workload }} has held {{ $value | printf "%.2f" | reReplaceAll `\.?0+$` "" }}
+            GPU{{ if ne $value 1.0 }}s{{ end }} without working since a hardware fault
+            {{- with $labels.failed_node }} on {{ . }}{{ end }}.
           action: Restart the job on other nodes, or end it to free its GPUs.
+      # A service can decode all the time at a low utilization. A trainer that pauses repeats its last throughput.
       - alert: GPUAllocatedButIdle
         expr: |
           (
@@ -575,10 +578,15 @@ groups:
             unless sum without (model, state, ownership) (varve:ledger_workload_seconds{state=~"busy|idle"})
               <= 20 * sum without (model, state, ownership) (varve:ledger_workload_seconds{state="busy"})
             unless on (cluster, namespace, workload) varve:ledger_workload_seconds{state=~"unhealthy|blocked|stalled"}
+            unless on (cluster, namespace, workload) varve:run_steps_per_second
+            unless on (cluster, namespace, workload) (
+              (varve:workload_tokens_per_second > 0 or varve:workload_prompt_tokens_per_second > 0)
+              unless on (cluster, namespace, workload) varve:run_pause_seconds{late="true"})
           ) / scalar(varve:ledger_recorded_seconds)
         for: 1h
         labels: {severity: info}
         annotations:
           summary: >-
-            {{ $labels.workload }} is not using its {{ $value | humanize }} GPU{{ if ne $value 1.0 }}s{{ end }}.
+            {{ $labels.workload }} is not using its {{ $value | printf "%.2f" | reReplaceAll `\.?0+$` "" }}
+            GPU{{ if ne $value 1.0 }}s{{ end }}.
           action: Ask the owner to release the GPUs.

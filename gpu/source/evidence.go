@@ -2,17 +2,13 @@ package source
 
 import (
 	"context"
-	"maps"
 	"slices"
 	"strings"
 	"time"
 
-	"github.com/prometheus/common/model"
-	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
 
 	"github.com/varvedb/varve/pkg/rules"
-	"github.com/varvedb/varve/pkg/series"
 )
 
 // A step reads the current sample of each series, from one HA replica. That shows a state, but misses an error that
@@ -32,7 +28,9 @@ const sampleSlot = time.Second
 func (r *Read) IsEvidence() bool { return r.Scan.function == stepMaximum }
 
 // hasEvidence excludes a read with a function, which has its own window.
-func (r *Read) hasEvidence() bool { return r.Function == "" && slices.Contains(evidenceFields, r.Field) }
+func (r *Read) hasEvidence() bool {
+	return r.Function == "" && slices.Contains(evidenceFields, r.Field)
+}
 
 // readField returns the rows of a read, followed by its evidence.
 func (s *Scanner) readField(ctx context.Context, query rules.QueryFunc, r *Read, steps rules.Steps) ([]Row, error) {
@@ -56,23 +54,23 @@ func (s *Scanner) readEvidence(ctx context.Context, query rules.QueryFunc, r *Re
 	if err != nil || hasFailed(rows) {
 		return rows, err
 	}
-	var suspects *labels.Matcher
-	if strings.HasPrefix(string(r.If), ">") { // The rows have every series that has met the condition.
-		if isCode := r.Field == FieldXID && len(r.Labels.XID) == 0; !isCode || len(rows) == 0 {
-			return rows, nil
-		}
-		suspects = targetsOf(rows)
+	hasCodes := r.Field == FieldXID && len(r.Labels.XID) == 0 && len(rows) > 0
+	// Bit masks change at most steps, so the largest must do. It can lack only the lower bits of a lesser slowdown.
+	if isLowerBound := strings.HasPrefix(string(r.If), ">"); isLowerBound && !hasCodes {
+		return rows, nil
 	}
 
 	changes := r.with(stepChanges)
 	changes.Scan.bits, changes.Scan.condition = 0, isPositive
-	changed, err := s.read(ctx, query, changes, steps, suspects)
-	if err != nil || hasFailed(changed) {
-		return slices.Concat(rows, changed[max(0, len(changed)-1):]), err // Keep the row of the failure.
+	changed, err := s.read(ctx, query, changes, steps, nil)
+	if err != nil {
+		return nil, err
 	}
-	suspects = targetsOf(changed)
+	if hasFailed(changed) {
+		return append(rows, changed[len(changed)-1]), nil
+	}
 	for _, at := range timesOf(changed) {
-		samples, err := s.readSamples(ctx, query, r, at, steps.Interval, suspects)
+		samples, err := s.readSamples(ctx, query, r, at, steps.Interval)
 		if err != nil {
 			return nil, err
 		}
@@ -82,12 +80,10 @@ func (s *Scanner) readEvidence(ctx context.Context, query rules.QueryFunc, r *Re
 }
 
 // readSamples returns a row for each value that a series has had in the interval that ends with a step.
-func (s *Scanner) readSamples(
-	ctx context.Context, query rules.QueryFunc, r *Read, at, interval int64, only *labels.Matcher,
-) ([]Row, error) {
+func (s *Scanner) readSamples(ctx context.Context, query rules.QueryFunc, r *Read, at, interval int64) ([]Row, error) {
 	slot := sampleSlot.Milliseconds()
 	slots := rules.Steps{Start: at - (interval-1)/slot*slot, End: at, Interval: slot}
-	found, err := s.read(ctx, query, r.with(stepMaximum), slots, only)
+	found, err := s.read(ctx, query, r.with(stepMaximum), slots, nil)
 	var rows []Row
 	for _, row := range found {
 		for _, p := range slices.CompactFunc(row.Points, func(p, q promql.FPoint) bool { return p.F == q.F }) {
@@ -103,23 +99,6 @@ func (r *Read) with(f Function) *Read {
 	clone := *r
 	clone.Scan.function = f
 	return &clone
-}
-
-// maxTargetBytes bounds the pattern that selects some scrape targets. It holds several hundred addresses.
-const maxTargetBytes = 8 << 10
-
-// targetsOf returns a matcher for the scrape targets of some rows, or nil for all targets.
-func targetsOf(rows []Row) *labels.Matcher {
-	targets := map[string]bool{}
-	for _, r := range rows {
-		targets[r.Get(model.InstanceLabel)] = true
-	}
-	pattern := series.AnyOf(slices.Sorted(maps.Keys(targets)))
-	if len(pattern) > maxTargetBytes {
-		return nil
-	}
-	// The matcher is only printed, so its pattern need not be compiled.
-	return &labels.Matcher{Type: labels.MatchRegexp, Name: model.InstanceLabel, Value: pattern}
 }
 
 // timesOf returns the sorted steps at which any row has a value.

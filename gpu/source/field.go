@@ -174,7 +174,7 @@ var Traits = map[Field]Trait{
 	FieldMediaActivity:     IsFault | OfOwner,
 	FieldUtilization:       IsRecorded | OfOwner | OfHistory,
 	FieldMemoryActivity:    OfHistory,
-	FieldSMActivity:        IsRecorded | IsProfiled | OfOwner,
+	FieldSMActivity:        IsRecorded | IsProfiled | OfOwner | OfHistory,
 	FieldTensorActivity:    IsRecorded | IsProfiled | OfOwner | OfHistory,
 	FieldClock:             IsRecorded,
 	FieldPower:             IsRecorded | OfOwner | OfHistory,

@@ -58,7 +58,9 @@ enable:
     (GPU|MEMORY)_TEMP|.*_REMAPPED_ROWS|ROW_REMAP_FAILURE|PCIE_REPLAY_COUNTER|XID_ERRORS)|\
     PROF_(GR_ENGINE_ACTIVE|PIPE_TENSOR_ACTIVE|DRAM_ACTIVE|PCIE_.X_BYTES))"
 fields:
-  utilization_ratio: [{metric: 'DCGM_FI_DEV_GPU_UTIL{GPU_I_ID=""}', factor: 0.01}]
+  utilization_ratio:
+    - {metric: 'DCGM_FI_DEV_GPU_UTIL{GPU_I_ID=""}', factor: 0.01}
+    - {metric: 'DCGM_FI_PROF_GR_ENGINE_ACTIVE{GPU_I_ID=""}', optional: true}
   partition_utilization_ratio: [{metric: 'DCGM_FI_PROF_GR_ENGINE_ACTIVE{GPU_I_ID!=""}'}]
   memory_activity_ratio: [{metric: DCGM_FI_DEV_MEM_COPY_UTIL, factor: 0.01}]
   media_activity_ratio: [{metric: DCGM_FI_DEV_ENC_UTIL, factor: 0.01}, {metric: DCGM_FI_DEV_DEC_UTIL, factor: 0.01}]

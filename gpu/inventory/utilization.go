@@ -1,0 +1,95 @@
+package inventory
+
+import (
+	"slices"
+	"time"
+
+	"github.com/varvedb/varve/gpu/source"
+)
+
+// A low utilization books a team's time as waste, and exporters get it wrong: a relabeling scales it, or a driver
+// leaves it at 0. So it counts only if the GPU's other readings agree.
+
+// workingPower returns the watts that the GPU does not reach without work. An idle GPU that holds a context draws about
+// twice the power of an empty one, which takes a small model to half of its rating. The result is 56, 160 and 350 W for
+// ratings of 70, 300 and 700 W.
+func (d *Device) workingPower() float64 {
+	const ofUnknownModel, ofSmallModel = 400, 160
+	if d.RatedPower == 0 {
+		return ofUnknownModel
+	}
+	return max(0.5*d.RatedPower, min(ofSmallModel, 0.8*d.RatedPower))
+}
+
+// A metric that samples an instant is contradicted at each pause of a job that works in bursts. To replace only its low
+// samples would inflate the mean, so all are replaced while burstWindow holds two such pauses.
+const burstWindow = 15 * time.Minute
+
+// checkUtilization replaces a contradicted utilization with that of the next metric, or with none.
+func (d *Device) checkUtilization() {
+	i := slices.IndexFunc(d.readings, func(r *source.Row) bool { return r.Field == source.FieldUtilization })
+	if i < 0 {
+		return
+	}
+	first := d.readings[i]
+	next := d.nextUtilization(first)
+	isLow := first.Value < BusyThreshold
+	isReplaced := isLow && next != nil && contradicts(next, first)
+	if isReplaced && d.SampleTime > d.replaced[0] {
+		d.replaced = [2]int64{d.SampleTime, d.replaced[0]}
+	}
+
+	worksInBursts := d.SampleTime-d.replaced[1] < burstWindow.Milliseconds()
+	switch {
+	case isReplaced, worksInBursts && next != nil && next.Value >= BusyThreshold:
+		d.readings[i] = next
+	case isLow && d.showsWork(first, next != nil):
+		d.Contradicted = first
+		d.readings = slices.Delete(d.readings, i, i+1)
+		return
+	}
+	d.Utilizations = slices.DeleteFunc(d.Utilizations, func(r *source.Row) bool { return r.Read != d.readings[i].Read })
+}
+
+// contradicts reports whether an activity is too high for a low utilization. At 4% and 6%, the two agree.
+func contradicts(activity, utilization *source.Row) bool {
+	return activity.Value >= utilization.Value+BusyThreshold
+}
+
+// nextUtilization returns the highest utilization that another metric shows beside a row, or nil.
+func (d *Device) nextUtilization(first *source.Row) (next *source.Row) {
+	for _, r := range d.Utilizations {
+		if r.Read != first.Read && (next == nil || r.Value > next.Value) && !d.predates(r, first) {
+			next = r
+		}
+	}
+	return next
+}
+
+// showsWork reports whether other readings contradict a low utilization. Power is the weakest sign, so it does not
+// count against two measurements of the compute units. isConfirmed says that a second utilization is low too.
+func (d *Device) showsWork(utilization *source.Row, isConfirmed bool) bool {
+	drawsPower := false
+	for _, r := range d.readings {
+		switch r.Field {
+		case source.FieldSMActivity, source.FieldTensorActivity, source.FieldMemoryActivity:
+			if contradicts(r, utilization) && !d.predates(r, utilization) {
+				return true
+			}
+			isConfirmed = isConfirmed || r.Field == source.FieldSMActivity
+		case source.FieldPower:
+			drawsPower = r.Value > d.workingPower() && !d.predates(r, utilization)
+		}
+	}
+	return drawsPower && !isConfirmed
+}
+
+// predates reports whether a row is known to be from an earlier scrape than another. Without stale markers, the
+// readings of a workload that has ended remain for the whole lookback.
+func (d *Device) predates(r, other *source.Row) bool {
+	if r.LabelSet == other.LabelSet {
+		return false
+	}
+	at := d.scrapeTime(r)
+	return at != 0 && at < d.scrapeTime(other)
+}
