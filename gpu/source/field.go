@@ -43,6 +43,8 @@ const (
 	fieldScrapeTime      Field = "scrape_timestamp_seconds"
 	fieldWorkloadPending Field = "workload_pending"
 	FieldWorkloadGated   Field = "workload_gated"
+	fieldClaimDevice     Field = "claim_device"
+	fieldClaimConsumer   Field = "claim_consumer"
 
 	FieldTotalCapacity  Field = "scheduler_capacity_gpus"
 	FieldTotalAllocated Field = "scheduler_allocated_gpus"
@@ -158,6 +160,8 @@ var Traits = map[Field]Trait{
 	fieldWorkloadEnded:   schedulerFact | IsFault | ofNoNode,
 	fieldWorkloadRunning: schedulerFact | IsFault | ofNoNode,
 	fieldNeedsGPU:        schedulerFact | IsFault,
+	fieldClaimDevice:     schedulerFact | IsFault,
+	fieldClaimConsumer:   schedulerFact | IsFault | ofNoNode,
 	fieldListTime:        schedulerFact | ListsNodes | ofNoNode,
 	fieldScrapeTime:      schedulerFact | ofNoNode,
 	fieldWorkloadPending: ofScheduler | IsFault | isTotal,

@@ -36,6 +36,7 @@ type Source struct {
 		ID, Index, Slot, Model, Partition, Profile, XID, Check []string
 		Driver, Serial, Title, Queue, State, Slice             []string
 		Job, User, Pod, Namespace, Workload, Kind, Resource    []string
+		Claim, Consumer, Pool                                  []string
 		Host, Device, Port, Rack, CDU, Loop, Replica, Engine   []string
 	}
 	Fields map[Field][]metric
@@ -496,6 +497,7 @@ func (s *Source) labelNames(cfg Config) []string {
 	return slices.Concat(
 		cfg.ClusterLabels, cfg.NodeLabels, FactNodeLabels, []string{model.InstanceLabel, model.JobLabel},
 		l.ID, l.Index, l.Slot, l.Model, l.Partition, l.Profile, l.XID, l.Check, l.Job, l.Pod, l.Namespace,
+		l.Claim, l.Consumer, l.Pool,
 		l.Kind, l.Resource, l.Driver, l.Serial, l.State, l.Slice, s.statedLabels(cfg), s.reasonLabels(),
 	)
 }

@@ -122,6 +122,7 @@ func (s *Step) Advance(at int64, in *Input, observeGPU func(*Row)) {
 			}
 		}
 	}
+	s.joinClaims(feeds)
 	for _, index := range []map[string][]*Row{s.Nodes, s.Aliases, s.NodeFacts} {
 		limitIndex(index)
 	}
@@ -159,6 +160,8 @@ func (s *Step) nodeNamedBy(r *Row) string {
 	switch {
 	case r.Traits&ofNoNode != 0:
 		return ""
+	case r.Field == fieldClaimDevice:
+		return r.First(r.Labels.Pool)
 	case r.Field == fieldNeedsGPU && r.Claims().Job != "": // Such a fact may have no node of its own.
 		return s.Stated(r, "node")
 	case node == "" && r.Traits&HasReason != 0: // A health checker may run on the node itself.

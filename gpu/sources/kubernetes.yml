@@ -10,8 +10,11 @@ labels:
   state: [phase]
   queue: [cluster_queue]
   replica: [label_leaderworkerset_sigs_k8s_io_group_index]
-  resource: [resource, exported_container, container]
-  profile: [resource]
+  resource: [resource, device, exported_container, container]
+  profile: [resource, device]
+  claim: [resourceclaim]
+  consumer: [consumer_name]
+  pool: [pool]
   # The model of a node without an exporter, from NVIDIA's feature discovery or AMD's node labeller.
   model: [label_nvidia_com_gpu_product, label_amd_com_gpu_product_name]
 # The pods of these controllers do not wait for each other.
@@ -37,6 +40,12 @@ fields:
       metric: >-
         kube_pod_container_resource_requests{
           resource=~"(nvidia|amd).com.gpu(.shared)?|nvidia.com.mig.[0-9]g.[0-9]+gb(.me)?|gpu.intel.com.(i915|xe)"}
+  # Dynamic Resource Allocation, since kube-state-metrics 2.21. NVIDIA's driver names a pool after its node, and a
+  # MIG instance after its profile.
+  claim_device:
+    - metric: >-
+        kube_resourceclaim_status_allocation_device_info{driver="gpu.nvidia.com", admin_access!="true", share_id=""}
+  claim_consumer: [{metric: 'kube_resourceclaim_status_reserved_for{consumer_resource="pods"}'}]
   scrape_timestamp_seconds: [{metric: kube_node_info}, *requests]
   # Any other kind of accelerator, or part of one, so that the ledger notices if it cannot see its owner.
   workload_needs_gpu:
