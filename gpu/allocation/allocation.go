@@ -47,7 +47,7 @@ type GPU struct {
 	Holders   []Holder
 	Usages    []Usage              // Also empty if the size of a partition is unknown.
 	Overruled []source.WorkloadKey // The exporter names them, but their scheduler contradicts it.
-	deleted   []source.WorkloadKey // Those of them that only the last step's leases show to have ended.
+	deleted   []source.WorkloadKey // Those of them that are deleted pods. They outlast the GPU's silence.
 
 	Leases         []Lease
 	LastLeases     []Lease // The leases of the previous step.
