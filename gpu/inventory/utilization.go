@@ -51,9 +51,12 @@ func (d *Device) checkUtilization() {
 	d.Utilizations = slices.DeleteFunc(d.Utilizations, func(r *source.Row) bool { return r.Read != d.readings[i].Read })
 }
 
-// contradicts reports whether an activity is too high for a low utilization. At 4% and 6%, the two agree.
+// maxSamplingNoise is by how much two readings of a lightly used GPU can differ, because they cover different times.
+const maxSamplingNoise = 0.1
+
+// contradicts reports whether an activity is too high for a low utilization.
 func contradicts(activity, utilization *source.Row) bool {
-	return activity.Value >= utilization.Value+BusyThreshold
+	return activity.Value >= utilization.Value+maxSamplingNoise
 }
 
 // nextUtilization returns the highest utilization that another metric shows beside a row, or nil.
@@ -66,22 +69,22 @@ func (d *Device) nextUtilization(first *source.Row) (next *source.Row) {
 	return next
 }
 
-// showsWork reports whether other readings contradict a low utilization. Power is the weakest sign, so it does not
-// count against two measurements of the compute units. isConfirmed says that a second utilization is low too.
+// showsWork reports whether other readings contradict a low utilization. isConfirmed says that a second one is low too.
 func (d *Device) showsWork(utilization *source.Row, isConfirmed bool) bool {
-	drawsPower := false
+	var isActive, drawsPower, measuresSMs bool
 	for _, r := range d.readings {
 		switch r.Field {
 		case source.FieldSMActivity, source.FieldTensorActivity, source.FieldMemoryActivity:
-			if contradicts(r, utilization) && !d.predates(r, utilization) {
-				return true
-			}
-			isConfirmed = isConfirmed || r.Field == source.FieldSMActivity
+			isActive = isActive || (contradicts(r, utilization) && !d.predates(r, utilization))
+			measuresSMs = measuresSMs || r.Field == source.FieldSMActivity
 		case source.FieldPower:
 			drawsPower = r.Value > d.workingPower() && !d.predates(r, utilization)
 		}
 	}
-	return drawsPower && !isConfirmed
+	if isConfirmed { // It takes two signs of work to outweigh two utilizations.
+		return isActive && drawsPower
+	}
+	return isActive || (drawsPower && !measuresSMs) // Idle SMs confirm the utilization against power.
 }
 
 // predates reports whether a row is known to be from an earlier scrape than another. Without stale markers, the

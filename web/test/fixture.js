@@ -32,6 +32,11 @@ const job = (pod, node, count, g) =>
     ...{ owner: { namespace: "research", pod }, ...busy, ...g(gpu) },
   }));
 
+const stopsAfter = (minute) => ({
+  utilization: (i) => (i > minute ? idle : busy).utilization,
+  more: { POWER_USAGE: (i) => (i > minute ? idle : busy).power + (i % 7) / 100 },
+});
+
 /** Workloads in trouble. A reading can be a function of the minute of the hour. */
 const jobs = [
   ...job("hung", "hung", 2, () => ({
@@ -39,7 +44,7 @@ const jobs = [
     power: 110,
     more: { MEM_COPY_UTIL: 0, TOTAL_ENERGY_CONSUMPTION: (i) => 1e9 + i * 110 * 60_000 },
   })),
-  ...job("broken", "broken", 4, (gpu) => (gpu === 3 ? { xid: 79 } : { utilization: (i) => (i > 40 ? 0 : 95) })),
+  ...job("broken", "broken", 4, (gpu) => (gpu === 3 ? { xid: 79 } : stopsAfter(40))),
   ...["slow-1", "slow-2", "slow-3"].flatMap((node) =>
     job("slow", node, 2, () => ({ more: { SM_CLOCK: (i) => (node === "slow-3" && i >= 30 ? 1000 : 1980) } })),
   ),
