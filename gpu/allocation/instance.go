@@ -177,7 +177,7 @@ func (t *Tracker) chooseInstance(q Request, profile string, all []instance, need
 		return i.gpu.lastLease(q.Workload) != nil || slices.ContainsFunc(i.gpu.Info, names)
 	}
 	candidates := slices.DeleteFunc(slices.Clone(all), func(i instance) bool {
-		return !t.canTakeInstance(q, i) || (needsHint && !(hasHint(i) && i.isInUse())) || !i.satisfies(profile)
+		return !t.canTakeInstance(q, i) || (needsHint && (!hasHint(i) || !i.isInUse())) || !i.satisfies(profile)
 	})
 	if len(candidates) == 0 {
 		return instance{}, false

@@ -128,7 +128,7 @@ func (t *Tracker) applyFacts(h *Host, facts []*source.Row, previous *Host) {
 			allocatable.add(r)
 		case source.FieldRequest:
 			if t.step.IsRunning(h.NodeKey, r.Claims().Key()) {
-				h.addRequest(r)
+				t.addRequest(h, r)
 			}
 		}
 	}

@@ -20,7 +20,7 @@ type Request struct {
 // maxRequest bounds the amount of one row, which may be any number.
 const maxRequest = 256
 
-func (h *Host) addRequest(r *source.Row) {
+func (t *Tracker) addRequest(h *Host, r *source.Row) {
 	key := r.Claims().Key()
 	i, exists := h.requestOf[key]
 	if !exists {
@@ -32,7 +32,10 @@ func (h *Host) addRequest(r *source.Row) {
 		h.requests = append(h.requests, Request{row: r, Workload: key})
 	}
 	q, amount := &h.requests[i], int(max(0, min(math.Ceil(r.Value), maxRequest)))
-	if profile := requestedProfile(r); profile != anyProfile {
+	profile := requestedProfile(r)
+	// A GPU with a single instance, such as a 7g, is whole.
+	fillsGPU := func(d *GPU) bool { return t.step.ShareOf(d.Model, profile) == 1 }
+	if profile != anyProfile && !slices.ContainsFunc(h.GPUs, fillsGPU) {
 		q.profiles = append(q.profiles, slices.Repeat([]string{profile}, amount)...)
 	} else {
 		q.gpus += amount
@@ -290,7 +293,10 @@ func (t *Tracker) canTake(q Request, d *GPU) bool {
 		return lacksOnlySamples && len(d.Leases) == 0
 	}
 	// A batch job does not give way to a pod, because the job may run inside that pod.
-	stays := func(o Holder) bool { return o.Key.IsJob() || !t.isOldStray(h, o.Key) }
+	stays := func(o Holder) bool {
+		isOnlyMemory := !o.IsNamed() && showsTakenPartition(o.Row)
+		return !isOnlyMemory && (o.Key.IsJob() || !t.isOldStray(h, o.Key))
+	}
 	return d.IsWhole() && !slices.ContainsFunc(d.Holders, stays)
 }
 
@@ -315,7 +321,7 @@ func (t *Tracker) leaseByRequest(q Request, d *GPU, last *Lease) Lease {
 
 func (t *Tracker) grant(q Request, d *GPU) {
 	next := t.leaseByRequest(q, d, d.lease(q.Workload))
-	d.overrule(func(source.WorkloadKey) bool { return true })
+	d.overrule(func(key source.WorkloadKey) bool { return key.Name != "" })
 	if next.IsNamed() {
 		d.Leases = append(d.Leases[:0], next)
 	}
