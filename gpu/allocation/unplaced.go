@@ -85,9 +85,19 @@ func (t *Tracker) findUnplaced() {
 			}
 		}
 	}
+	namesakes := map[string][]*Host{}
+	for _, h := range t.Hosts {
+		name := source.ShortName(h.Node)
+		namesakes[name] = append(namesakes[name], h)
+	}
 	for _, h := range hosts {
 		room := h.unseenGPUs()
 		for _, q := range h.requests {
+			// A pod has only one node, and its request may count slices.
+			isPodElsewhere := !q.Workload.IsJob() && elsewhere[q.Workload] > 0
+			if isPodElsewhere || h.repeats(q, namesakes[source.ShortName(h.Node)]) {
+				continue
+			}
 			u, ok := t.unplacedOf(h, q, models, &room)
 			billed := min(u.GPUs, elsewhere[q.Workload])
 			elsewhere[q.Workload] -= billed
@@ -97,6 +107,14 @@ func (t *Tracker) findUnplaced() {
 			}
 		}
 	}
+}
+
+// repeats reports whether a request on a node without GPUs is about one of the nodes of that name in other clusters.
+// Its scheduler is then scraped under two cluster labels, or its label has changed and the old facts have yet to lapse.
+func (h *Host) repeats(q Request, namesakes []*Host) bool {
+	return len(h.GPUs) == 0 && slices.ContainsFunc(namesakes, func(other *Host) bool {
+		return other.Cluster != h.Cluster && (q.row.IsLastKnown || other.hasLease(q.Workload))
+	})
 }
 
 func (h *Host) mayHaveUnplaced() bool {
