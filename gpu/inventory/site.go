@@ -74,12 +74,17 @@ func (t *Tracker) findSites(rows []*source.Row) {
 	}
 	isLive := func(i int) bool { return rows[i] != nil && !t.Devices[i].Late(t.step.Time) }
 
-	witnesses := map[place]int{}
+	// Each vendor numbers its own GPUs, so one node can have two with the same index.
+	type placeOfVendor struct {
+		place
+		vendor string
+	}
+	witnesses := map[placeOfVendor]int{}
 	for i, id := range t.stated {
-		if hasClusterLabel := rows[i] != nil && id.Cluster != ""; hasClusterLabel || id.Node == "" {
+		if hasClusterLabel := rows[i] != nil && id.Cluster != ""; hasClusterLabel || id.Node == "" || id.Index == "" {
 			continue
 		}
-		at := place{id.Node, id.Index}
+		at := placeOfVendor{place{id.Node, id.Index}, id.vendor}
 		other, isShared := witnesses[at]
 		if !isShared || !isLive(other) {
 			witnesses[at] = i
