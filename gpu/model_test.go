@@ -86,7 +86,7 @@ func TestModelMatchesSimulator(t *testing.T) {
 			o := gputest.Replay(t, defaultSpec(t, time.Minute), db, minute(0), minute(180))
 			seen := map[string]bool{}
 			for at := minute(5); at <= minute(180); at += minute(7) - minute(0) {
-				compareWithSimulator(t, f, db, o, at, seen)
+				compareWithSimulator(t, f, o, at, seen)
 			}
 			assert.Subset(t, slices.Collect(maps.Keys(seen)), []string{"healthy", "dead", "missing", "free", "shared"})
 		})
@@ -94,15 +94,13 @@ func TestModelMatchesSimulator(t *testing.T) {
 }
 
 // compareWithSimulator checks the model at one step, and notes in seen which situations it has checked.
-func compareWithSimulator(t *testing.T, f *fleet.Fleet, db memDB, o gputest.Outcome, at int64, seen map[string]bool) {
+func compareWithSimulator(t *testing.T, f *fleet.Fleet, o gputest.Outcome, at int64, seen map[string]bool) {
 	c := f.Config()
 	byGPU := func(expr string) map[string]float64 { return o.By(at, expr, "uuid") }
 	healthy := byGPU(inventory.MetricHealthy)
 	allocated := byGPU(allocation.MetricAllocated)
 	power := byGPU("varve:gpu_power_watts")
 	utilization := byGPU(inventory.MetricUtilization)
-	engine := gputest.Outcome{T: t, Recorded: db}.By(at, `max by (UUID) (DCGM_FI_PROF_GR_ENGINE_ACTIVE{GPU_I_ID=""})`,
-		"UUID")
 	memory := byGPU("varve:gpu_memory_temperature_celsius")
 	shares := byGPU(allocation.MetricShare)
 	teams := o.By(at, allocation.MetricShare, "uuid", "team")
@@ -145,10 +143,7 @@ func compareWithSimulator(t *testing.T, f *fleet.Fleet, db memDB, o gputest.Outc
 			require.InDelta(t, g.Watts, power[id], 0.51, where...)
 			require.Equal(t, g.MemoryCelsius, memory[id], where...)
 			// The simulated nvidia-smi has no utilization under MIG.
-			// The simulator draws each reading on its own, so others can contradict a low utilization.
-			got, known := utilization[id]
-			isContradicted := (got > 0 && got == engine[g.ID]) || (!known && g.Utilization < inventory.BusyThreshold)
-			if !isContradicted && (known || c.Convention != fleet.NvidiaSMI) {
+			if _, known := utilization[id]; known || c.Convention != fleet.NvidiaSMI {
 				require.InDelta(t, g.Utilization, utilization[id], 1e-5, where...)
 			}
 			if c.Convention == fleet.Standalone || c.Convention == fleet.NvidiaSMI {

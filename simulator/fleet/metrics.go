@@ -278,11 +278,11 @@ func (g *gpuReading) memCopyUtil() float64 {
 	case phaseBusy:
 		return percent(g.normal(11, 45, 4))
 	case phaseServe:
-		return percent(g.normal(11, 25, 10))
+		return percent(100 * g.withinUtil(g.normal(11, 25, 10)/100))
 	case phaseIdle, phaseSpin:
 		return 0
 	default:
-		return percent(g.normal(11, 4, 2))
+		return percent(100 * g.withinUtil(g.normal(11, 4, 2)/100))
 	}
 }
 
@@ -337,12 +337,22 @@ func (g *gpuReading) pcieBytes(stream uint64) float64 {
 	}
 }
 
+// withinUtil limits an activity of a whole GPU, whose engines work only while a kernel runs. The readings cover
+// slightly different times, hence the margin.
+func (g *gpuReading) withinUtil(activity float64) float64 {
+	const margin = 0.05
+	if g.partitions != nil {
+		return activity
+	}
+	return min(activity, g.util()/100+margin)
+}
+
 func (g *gpuReading) engineActive() float64 {
 	switch g.phase {
 	case phaseBusy:
 		return ratio(g.pace() * g.normal(13, 0.97, 0.01))
 	case phaseServe:
-		return ratio(0.15 + g.load*g.normal(13, 0.75, 0.08))
+		return ratio(g.withinUtil(0.15 + g.load*g.normal(13, 0.75, 0.08)))
 	case phaseVideo:
 		return ratio(g.normal(13, 0.3, 0.05))
 	case phaseSpin:
@@ -350,7 +360,7 @@ func (g *gpuReading) engineActive() float64 {
 	case phaseIdle:
 		return 0
 	default:
-		return ratio(g.normal(13, 0.05, 0.02))
+		return ratio(g.withinUtil(g.normal(13, 0.05, 0.02)))
 	}
 }
 
@@ -362,7 +372,7 @@ func (g *gpuReading) tensorActive() float64 {
 	case g.phase == phaseBusy:
 		return ratio(g.pace() * g.normal(14, 0.62, 0.04))
 	case g.phase == phaseServe:
-		return ratio(0.05 + g.load*g.normal(14, 0.3, 0.05))
+		return ratio(g.withinUtil(0.05 + g.load*g.normal(14, 0.3, 0.05)))
 	case g.phase == phaseVideo:
 		return ratio(g.normal(14, 0.03, 0.005))
 	default:
