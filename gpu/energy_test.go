@@ -55,6 +55,28 @@ func TestEnergy(t *testing.T) {
 	}
 }
 
+// A job draws 600 W until it ends between two scrapes. The GPU then draws 60 W.
+func TestEnergyOfAJobsEnd(t *testing.T) {
+	t.Parallel()
+	const end = 1240
+	for _, interval := range []int{30, 60, 300} {
+		db := memDB{}
+		watts := func(s int) float64 { return map[bool]float64{true: 600, false: 60}[s < end] + float64(s)/1e6 }
+		counter := func(s int) float64 { return 1e9 + 1000*float64(600*min(s, end)+60*max(0, s-end)) }
+		scrapeEvery(t, db, "DCGM_FI_DEV_POWER_USAGE{"+gpuA+"}", interval, 2500, watts)
+		scrapeEvery(t, db, "DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION{"+gpuA+"}", interval, 2500, counter)
+		scrapeEvery(t, db, "DCGM_FI_DEV_GPU_TEMP{"+gpuA+`, namespace="ml", pod="p"}`, interval, end, watts)
+		spec := defaultSpec(t, time.Minute)
+		o := gputest.Replay(t, spec, db, minute(0), minute(40))
+		got := o.By(minute(36), "sum_over_time(varve:ledger_gpu_joules[25m])", "team")
+		from, to := 5+655/interval*interval, 5+2155/interval*interval // The last scrapes before those steps.
+		assert.InDelta(t, (counter(to)-counter(from))/1000, got["ml"]+got[""], 1, interval)
+		// The team may also get what the free GPU has used up to the next scrape.
+		assert.InDelta(t, 600*(end-from), got["ml"], float64(60*max(60, interval)), interval)
+		gputest.RequireSameAfterRestarts(t, spec, db, 40, "end of a job")
+	}
+}
+
 // The counter covers a gap of up to 15 minutes. After a longer one, only the first step gets energy, from the gauge.
 func TestEnergyOfAGap(t *testing.T) {
 	t.Parallel()

@@ -260,12 +260,11 @@ func TestLedgerMatchesSimulation(t *testing.T) {
 			t.Logf("%s: %.2f, truth %.2f", row["team"], got, want)
 			// The truth is sampled every 30s and the ledger every minute, so they differ at each change of state. The
 			// tolerances in this file allow for that, and are empirical.
-			tolerance := 0.006 * (want.busy + want.idle)
+			tolerance := 0.005 * (want.busy + want.idle)
 			assert.InDelta(t, want.busy+want.idle, got.busy+got.idle, tolerance, row["team"])
 			assert.InDelta(t, want.busy, got.busy, tolerance, row["team"])
 			assert.InDelta(t, want.idle, got.idle, tolerance, row["team"])
-			// The energy of the step in which a job ends goes to the next owner.
-			assert.InEpsilon(t, want.kWh, got.kWh, 0.02, row["team"])
+			assert.InEpsilon(t, want.kWh, got.kWh, 0.01, row["team"]) // Power is sampled only once a minute.
 		}
 		require.Equal(t, 64*12.0, report.figure("total"))
 		down := report.figure("unhealthy") + report.figure("unknown") + assumed/3600

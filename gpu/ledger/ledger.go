@@ -320,6 +320,7 @@ func (l *ledger) bookAll(d *allocation.GPU) {
 	if len(d.Leases) > 1 { // The rounding depends on the order, which a restart changes.
 		slices.SortStableFunc(l.entries, byOwner)
 	}
+	watts := l.settleEnergy(d)
 	total := 0.0
 	booked := 0.0
 	for i, e := range l.entries {
@@ -333,7 +334,7 @@ func (l *ledger) bookAll(d *allocation.GPU) {
 		if upTo <= booked {
 			continue
 		}
-		l.book(d, e, upTo-booked, math.Round((upTo-booked)*d.MeanPower))
+		l.book(d, e, upTo-booked, math.Round((upTo-booked)*watts))
 		booked = upTo
 	}
 }
