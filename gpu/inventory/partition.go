@@ -56,7 +56,8 @@ func (o *observation) findOtherClaims() {
 		}
 	}
 	for _, r := range o.fields {
-		if namesWorkload(r) && r.IsCurrentReading() && !isNamed[r.Partition] {
+		repeatsPresence := len(o.Info) > 0 && r.LabelSet == o.Info[0].LabelSet // As nearly all rows do.
+		if !repeatsPresence && namesWorkload(r) && r.IsCurrentReading() && !isNamed[r.Partition] {
 			o.Holds = append(o.Holds, r)
 		}
 	}

@@ -1,6 +1,7 @@
 package inventory
 
 import (
+	"cmp"
 	"slices"
 	"time"
 
@@ -10,15 +11,11 @@ import (
 // A low utilization books a team's time as waste, and exporters get it wrong: a relabeling scales it, or a driver
 // leaves it at 0. So it counts only if the GPU's other readings agree.
 
-// workingPower returns the watts that the GPU does not reach without work. An idle GPU that holds a context draws about
-// twice the power of an empty one, which takes a small model to half of its rating. The result is 56, 160 and 350 W for
-// ratings of 70, 300 and 700 W.
+// workingPower returns the watts that the GPU does not reach without work. With a context and locked clocks, an idle
+// GPU can exceed half of its rating.
 func (d *Device) workingPower() float64 {
-	const ofUnknownModel, ofSmallModel = 400, 160
-	if d.RatedPower == 0 {
-		return ofUnknownModel
-	}
-	return max(0.5*d.RatedPower, min(ofSmallModel, 0.8*d.RatedPower))
+	const ratingOfUnknownModel = 750
+	return cmp.Or(d.RatedPower, ratingOfUnknownModel) * 2 / 3
 }
 
 // A metric that samples an instant is contradicted at each pause of a job that works in bursts. To replace only its low
