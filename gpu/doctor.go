@@ -175,7 +175,7 @@ func (d *doctor) query(expr string, at time.Time, lookback time.Duration) promql
 	if d.err != nil {
 		return nil
 	}
-	m, err := d.run(rules.Query{Expr: expr, Steps: rules.At(at.UnixMilli()), Lookback: lookback})
+	m, err := d.run(rules.Query{Expr: expr, Steps: rules.At(at.UnixMilli()), Lookback: lookback, PlainAliases: true})
 	if err != nil {
 		d.err = fmt.Errorf("query %s: %w", expr, err)
 	}

@@ -441,3 +441,23 @@ func TestUnrelatedTombstoneKeepsAggregates(t *testing.T) {
 		require.Equal(t, deletion.wantAggregates, scanCount(t, s.Registry, "downsampled") > 0)
 	}
 }
+
+// DCGM 4.6 sends percent under the name of a ratio. Other exporters of the fleet may send true ratios.
+func TestPercentUnderARatiosName(t *testing.T) {
+	const percent, ratio = "DCGM_FI_DEV_GPU_UTIL", "DCGM_FI_DEV_GPU_UTIL_RATIO"
+	s, _ := newMonthServer(t,
+		constantSeries{ratio, "percent", 90, 0, threeDays}, constantSeries{ratio, "ratio", 0.9, 0, threeDays},
+		constantSeries{percent, "upgraded", 90, 0, 30 * hour}, constantSeries{ratio, "upgraded", 90, 30 * hour, threeDays},
+	)
+	for _, rule := range []string{"{} raw 1y", downsampledOnly} {
+		s.setRetention(10, rule)
+		for _, expr := range []string{
+			"%s", "avg_over_time(%s[2d])", "max_over_time(%s[2d])", "min_over_time(%s[2d])", "sum_over_time(%s[1d]) / 1440",
+			"quantile_over_time(0.5, %s[40d])",
+		} {
+			query := "count(abs(" + fmt.Sprintf(expr, percent) + " - 90) < 1e-9)"
+			s.queryAt(2*day, query).requireValue(t, "3", ratio)
+		}
+		s.queryAt(2*day, "max("+ratio+")").requireValue(t, "90", "")
+	}
+}

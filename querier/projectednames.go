@@ -35,16 +35,16 @@ func (n *projectedName) convert(values []float64) {
 		return
 	}
 	for i := range values {
-		values[i] = alias.Multiply(values[i], n.Factor)
+		values[i] = n.Convert(values[i], 1)
 	}
 }
 
 // convertSummary is like convert for the fields of a summary that hold values.
 func (n *projectedName) convertSummary(s *downsample.Summary) {
-	s.First = alias.Multiply(s.First, n.Factor)
-	s.Last = alias.Multiply(s.Last, n.Factor)
-	s.Sum = alias.Multiply(s.Sum, n.Factor)
-	s.Correction = alias.Multiply(s.Correction, n.Factor)
+	s.First = n.Convert(s.First, 1)
+	s.Last = n.Convert(s.Last, 1)
+	s.Sum = n.Convert(s.Sum, s.Count)
+	s.Correction = n.Convert(s.Correction, s.Count)
 }
 
 // request returns the request for the series that a period stores under one name.

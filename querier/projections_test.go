@@ -256,6 +256,24 @@ func TestProjectionsOfAliases(t *testing.T) {
 	require.Contains(t, s.explainPanel("sum("+percent+")"), "at some steps: a series is stored under several names")
 }
 
+func TestProjectionsOfPercentUnderARatiosName(t *testing.T) {
+	s := newProjectedServer(t)
+	s.Upload(func(app storage.AppenderV2) {
+		for node := range 10 {
+			ls := labelSet("__name__", utilRatio, "node", fmt.Sprint("n", node))
+			for at := midnight; at < midnight+threeDays; at += 10 * minute {
+				mustAppend(t, app, ls, at, []float64{90, 0.9}[node%2])
+			}
+		}
+	})
+	s.settle()
+	for _, expr := range []string{util, "avg_over_time(" + util + "[6h])"} {
+		require.Contains(t, s.check("sum(round("+expr+"))"), `"900"`)
+		require.NotContains(t, s.check("max(round("+expr+"))"), `"9000"`)
+	}
+	require.Contains(t, s.explainPanel("sum("+util+")"), projectedRead(2*hour, threeDays-2*hour))
+}
+
 // A monthly block has both names of a metric that was renamed in that month, but each day has only one.
 func TestProjectionsOfAliasesInOneMonth(t *testing.T) {
 	t.Parallel()

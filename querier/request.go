@@ -32,7 +32,8 @@ type RequestOptions struct {
 	// OnError, if set, is called with each ingester or bucket error. It must be safe for concurrent use.
 	OnError func(context.Context, error)
 
-	explanation *Explanation // set by WithExplanation
+	explanation  *Explanation // set by WithExplanation
+	plainAliases bool         // see rules.Query.PlainAliases
 }
 
 type requestOptionsKey struct{}

@@ -51,11 +51,10 @@ func (q *Querier) evaluate(ctx context.Context, query rules.Query) (promql.Matri
 	}
 	defer memory.Close()
 
-	if query.EveryReplica {
-		opts := requestOptions(ctx)
-		opts.NoDedup = true
-		ctx = WithRequestOptions(ctx, opts)
-	}
+	opts := requestOptions(ctx)
+	opts.NoDedup = opts.NoDedup || query.EveryReplica
+	opts.plainAliases = query.PlainAliases
+	ctx = WithRequestOptions(ctx, opts)
 	engine := q.engine // A copy, so these settings apply to this query alone.
 	// The engine wraps the storage of each selector, so query.Exec must not wrap it too.
 	engine.wrap = query.Wrap

@@ -90,7 +90,11 @@ func (s *stores) metricAliases(ctx context.Context, matchers []*labels.Matcher) 
 	if requestOptions(ctx).NoAliases || len(names) != 1 || names[0].Type != labels.MatchEqual {
 		return nil
 	}
-	return s.aliases.Aliases(names[0].Value)
+	aliases := s.aliases.Aliases(names[0].Value)
+	if requestOptions(ctx).plainAliases {
+		return alias.Plain(aliases)
+	}
+	return aliases
 }
 
 func isName(m *labels.Matcher) bool { return m.Name == model.MetricNameLabel }

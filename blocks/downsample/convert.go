@@ -69,6 +69,32 @@ func Convert(columns [][]int64, scale int, factor float64) int {
 	return encoding.FloatScale
 }
 
+// ConvertAlias is like Convert, but gives the results of alias.Alias.Convert. samples returns how many samples a value
+// is the sum of.
+func ConvertAlias(columns [][]int64, scale int, a alias.Alias, samples func(column, row int) float64) int {
+	if !a.MayBePercent || !anyExceeds(columns, scale, a, samples) {
+		return Convert(columns, scale, a.Factor)
+	}
+	for column, values := range columns {
+		ToFloats(values, scale)
+		for row, bits := range values {
+			values[row] = int64(math.Float64bits(a.Convert(fromBits(bits), samples(column, row))))
+		}
+	}
+	return encoding.FloatScale
+}
+
+func anyExceeds(columns [][]int64, scale int, a alias.Alias, samples func(column, row int) float64) bool {
+	for column, values := range columns {
+		for row, v := range values {
+			if v != StaleMarker && a.Exceeds(encoding.Float(v, scale), samples(column, row)) {
+				return true
+			}
+		}
+	}
+	return false
+}
+
 // decimalFactor expresses a factor as a multiplier and a new scale, in the two cases in which alias.Multiply gives the
 // exact decimal result: the products are integers, or integers are divided by a power of ten.
 func decimalFactor(scale int, factor float64) (multiplier int64, newScale int, ok bool) {

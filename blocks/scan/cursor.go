@@ -158,18 +158,28 @@ func (c *Cursor) AggregatesIn(
 		c.frag.dropMasked(rr.Row, start, dst.Columns[:])
 	}
 	scale := c.frag.Scale
-	// Factor, unless it is 0, converts the values to another unit, which can change their decimal scale.
-	if c.frag.Factor != 0 {
-		var scaled [][]int64
-		for _, column := range c.frag.scanRange.Columns {
-			if column.IsScaled() {
-				scaled = append(scaled, dst.Columns[column][start:])
-			}
-		}
-		scale = downsample.Convert(scaled, scale, c.frag.Factor)
+	if c.frag.Alias.Factor != 0 {
+		scale = c.convert(dst, start)
 	}
 	dst.UnifyScale(start, scale)
 	return nil
+}
+
+// convert converts the aggregates from start on to another unit, which can change their scale. It returns that scale.
+func (c *Cursor) convert(dst *downsample.Aggregates, start int) int {
+	var kinds []encoding.Column
+	var scaled [][]int64
+	for _, column := range c.frag.scanRange.Columns {
+		if column.IsScaled() {
+			kinds, scaled = append(kinds, column), append(scaled, dst.Columns[column][start:])
+		}
+	}
+	return downsample.ConvertAlias(scaled, c.frag.Scale, c.frag.Alias, func(column, row int) float64 {
+		if kinds[column] == encoding.Sum || kinds[column] == encoding.ResetCorrection {
+			return float64(dst.Columns[encoding.Count][start+row])
+		}
+		return 1
+	})
 }
 
 // minSkippedRows is the shortest run of aggregates that is skipped, because each run that remains takes a read.

@@ -21,6 +21,7 @@ import (
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/replicas"
 	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/budget"
 )
 
@@ -86,8 +87,8 @@ type Fragment struct {
 	Table  *SeriesTable
 	// Series holds the matching row ranges, sorted by ID.
 	Series []source.Ref
-	// Factor converts values to another unit as they are read. Zero means no conversion.
-	Factor float64
+	// Alias converts values to another unit as they are read. The zero value means no conversion.
+	Alias alias.Alias
 
 	deferred  *search // If set, it finds the series, and Series is empty.
 	rows      int64   // Of all series; an estimate if they are deferred.
@@ -363,12 +364,12 @@ func (t *SeriesTable) eachSection(
 	return nil
 }
 
-// ApplyFactor multiplies values in place by the fragment's Factor, if any, and returns their resulting scale.
+// ApplyFactor converts values in place for the fragment's Alias, if any, and returns their resulting scale.
 func (f *Fragment) ApplyFactor(values []int64) int {
-	if f.Factor == 0 {
+	if f.Alias.Factor == 0 {
 		return f.Scale
 	}
-	return downsample.Convert([][]int64{values}, f.Scale, f.Factor)
+	return downsample.ConvertAlias([][]int64{values}, f.Scale, f.Alias, func(int, int) float64 { return 1 })
 }
 
 // width returns the duration in milliseconds that one row represents.

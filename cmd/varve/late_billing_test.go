@@ -134,7 +134,7 @@ func TestUnbilledSamplesAreExplained(t *testing.T) {
 	}
 }
 
-// DCGM 4.6 sends percent under the name of a ratio, which the alias multiplies by another 100.
+// DCGM 4.6 sends percent under the name of a ratio.
 func TestPercentUnderARatiosNameIsBilled(t *testing.T) {
 	t.Parallel()
 	s := newSimulation(t, 0, gpuModelFlags...)
@@ -157,4 +157,7 @@ func TestPercentUnderARatiosNameIsBilled(t *testing.T) {
 		require.Equal(t, "1200", s.values(billedSeconds(team), last), team)
 	}
 	require.Empty(t, s.values("max_over_time(varve:gpu_utilization_ratio[1h])", last))
+	require.Equal(t, "90", s.values(`DCGM_FI_DEV_GPU_UTIL{UUID="busy"}`, last))
+	require.Equal(t, "2", s.values(`avg_over_time(DCGM_FI_DEV_GPU_UTIL{UUID="idle"}[1h])`, last))
+	require.Equal(t, "90", s.values(`DCGM_FI_DEV_GPU_UTIL_RATIO{UUID="busy"}`, last))
 }

@@ -27,8 +27,7 @@ func dcgmRenames() []Pair {
 		{Name: dev + "BOARD_POWER_WATTS", Alias: dev + "POWER_USAGE", Factor: 1},
 		{Name: dev + "GPU_ENERGY_JOULES_TOTAL", Alias: dev + "TOTAL_ENERGY_CONSUMPTION", Factor: 1e-3},
 		{Name: dev + "PCIE_REPLAY_TOTAL", Alias: dev + "PCIE_REPLAY_COUNTER", Factor: 1},
-		// DCGM 4.6 has percentages under this name. A factor cannot depend on the value, because it also converts the
-		// sums of downsampled blocks. The GPU model recognizes them; see gpu/inventory/percent.go.
+		// DCGM 4.6 has percentages under this name; see Alias.MayBePercent.
 		{Name: dev + "GPU_UTIL_RATIO", Alias: dev + "GPU_UTIL", Factor: 1e-2},
 		{Name: dev + "MEMORY_UTIL_RATIO", Alias: dev + "MEM_COPY_UTIL", Factor: 1e-2},
 		{Name: dev + "ENC_UTIL_RATIO", Alias: dev + "ENC_UTIL", Factor: 1e-2},

@@ -128,7 +128,7 @@ func (m *mergeIterator) Seek(t int64) chunkenc.ValueType {
 	return m.next()
 }
 
-func (m *mergeIterator) At() (int64, float64) { return m.t, Multiply(m.cur.v, m.cur.Factor) }
+func (m *mergeIterator) At() (int64, float64) { return m.t, m.cur.Convert(m.cur.v, 1) }
 
 func (m *mergeIterator) AtHistogram(h *histogram.Histogram) (int64, *histogram.Histogram) {
 	t, h := m.cur.it.AtHistogram(h)

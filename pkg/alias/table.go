@@ -28,6 +28,35 @@ type Pair struct {
 type Alias struct {
 	Name   string
 	Factor float64 // Multiplier that converts the alias's samples to the unit of the queried metric.
+	// MayBePercent marks a ratio that is queried in percent. DCGM 4.6 sends percent under the names of its ratios.
+	MayBePercent bool
+}
+
+// maxRatio is the largest value that counts as a ratio. It is above 1 to allow for overshoot and rounding errors.
+const maxRatio = 1.1
+
+// Exceeds reports whether the factor would take the mean of n samples above 100 percent.
+func (a Alias) Exceeds(sum, n float64) bool { return a.MayBePercent && sum > n }
+
+// Convert returns the sum of n samples in the unit of the queried metric. What is too large for a ratio is in percent
+// already.
+func (a Alias) Convert(sum, n float64) float64 {
+	switch {
+	case !a.Exceeds(sum, n):
+		return Multiply(sum, a.Factor)
+	case sum <= maxRatio*n:
+		return 100 * n
+	}
+	return min(sum, 100*n)
+}
+
+// Plain returns aliases that multiply every value by their factor.
+func Plain(aliases []Alias) []Alias {
+	aliases = slices.Clone(aliases)
+	for i := range aliases {
+		aliases[i].MayBePercent = false
+	}
+	return aliases
 }
 
 // Table maps metric names to their aliases. It is immutable, and a nil Table is empty.
@@ -66,6 +95,7 @@ func reachable(name string, edges map[string][]Alias) []Alias {
 		for _, o := range edges[queue[i].Name] {
 			if !slices.ContainsFunc(queue, func(known Alias) bool { return known.Name == o.Name }) {
 				o.Factor *= queue[i].Factor
+				o.MayBePercent = IsDCGM(o.Name) && strings.HasSuffix(o.Name, "_RATIO") && o.Factor == 100
 				queue = append(queue, o)
 			}
 		}

@@ -59,6 +59,8 @@ type Query struct {
 	Internal bool
 	// EveryReplica returns the series of each HA replica, instead of deduplicating them.
 	EveryReplica bool
+	// PlainAliases multiplies every value of an alias by its factor, so that a wrong unit shows; see alias.Plain.
+	PlainAliases bool
 	// OnAnnotations, if set, receives the warnings and infos of the query.
 	OnAnnotations func(annotations.Annotations)
 	// Sink is set by Into. A QueryFunc may pass series to it instead of returning them.

@@ -112,7 +112,7 @@ func (s *Set) inspectAliases(copies []source.Copy) error {
 		}
 		// Package reader takes aggregates and clean periods straight from the columns, without mergeAliases.
 		if columns := Columns(c); columns != nil {
-			columns.Factor = s.aliasOf(name).Factor
+			columns.Alias = s.aliasOf(name)
 		}
 		if used := &s.usesAlias[name.metric-1]; !used.Load() {
 			contributes, err := s.hasSample(c)
