@@ -92,6 +92,18 @@ func TestErrorsBetweenSteps(t *testing.T) {
 			want: map[string]string{"varve:gpu_power_brake": "11-11"},
 		},
 		{
+			name: "hardware slowdown beside a larger thermal bit", series: "DCGM_FI_DEV_CLOCKS_EVENT_REASONS" + held,
+			values: []float64{32, 8, 32, 0}, want: map[string]string{"varve:gpu_hardware_slowdown": "11-11"},
+		},
+		{
+			name: "failed remapping in the last scrape", series: "DCGM_FI_DEV_ROW_REMAP_FAILURE" + held,
+			values: []float64{1}, dies: true, want: map[string]string{reported: "11-12"},
+		},
+		{
+			name: "remapping that is pending until a reset", series: "DCGM_FI_DEV_ROW_REMAP_PENDING" + held,
+			values: []float64{1, 0}, want: map[string]string{"varve:gpu_row_remap_pending": "11-11"},
+		},
+		{
 			name: "health that is 0 when it is bad", series: `gpu_health{serial_number="b"}`, before: 1,
 			values: []float64{1, 0, 1}, want: map[string]string{reported: "11-11"},
 		},

@@ -3,7 +3,9 @@ package gpu_test
 import (
 	"fmt"
 	"testing"
+	"time"
 
+	"github.com/prometheus/prometheus/promql"
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/gpu"
@@ -54,4 +56,45 @@ func TestLiveStepWaitsForCompleteScrape(t *testing.T) {
 	}
 	// The scrape of minute 9 lacks the pod, and is complete at minute 10.
 	require.Equal(t, []int{0, 1, 2, 3, 4, 5, 6, 7, 8, 9}, billed)
+}
+
+// Without stale markers, a pod is deleted. Live evaluation sees only the samples up to its query offset.
+func TestBackfillLooksNoFurtherAheadThanLiveSteps(t *testing.T) {
+	t.Parallel()
+	for _, offset := range []int{0, 30, 60, 300} {
+		for _, interval := range []int{30, 100, 240} {
+			cfg := gpu.DefaultConfig()
+			cfg.Offset = time.Duration(offset) * time.Second
+			spec := modelSpec(t, cfg)
+			scrapedUntil := func(second int) memDB {
+				db, one := memDB{}, func(int) float64 { return 1 }
+				scrapeEvery(t, db, `DCGM_FI_DEV_GPU_UTIL{UUID="a", Hostname="n1"}`, interval, second, one)
+				scrapeEvery(t, db, `kube_node_info{node="n1"}`, interval, second, one)
+				const pod = `namespace="ml", pod="a"}`
+				for _, s := range []string{
+					`kube_pod_status_phase{phase="Running", `,
+					`kube_pod_container_resource_requests{resource="nvidia_com_gpu", node="n1", `,
+				} {
+					scrapeEvery(t, db, s+pod, interval, min(second, 250), one)
+				}
+				db.DropStaleMarkers()
+				return db
+			}
+			billedSteps := func(m promql.Matrix) (n int) {
+				for _, s := range m {
+					if s.Metric.Get("__name__") == "varve:ledger_gpu_seconds" && s.Metric.Get("team") == "ml" {
+						n += len(s.Floats)
+					}
+				}
+				return n
+			}
+			live, r := 0, gpu.NewRecorder(spec, gpu.Options{})
+			for now := 1; now <= 12; now++ {
+				live += billedSteps(gputest.Record(t, r, scrapedUntil(60*now+offset).Query, now, now))
+			}
+			backfill := gputest.Record(t, gpu.NewRecorder(spec, gpu.Options{}), scrapedUntil(1200).Query, 1, 12)
+			require.Positive(t, live)
+			require.Equal(t, live, billedSteps(backfill), "offset %ds, scrapes every %ds", offset, interval)
+		}
+	}
 }

@@ -93,7 +93,7 @@ func idOf(f *Failure) string {
 // Verdict is what an operator says about a node or a workload. It overrules the model. An outage or a stall that it
 // dismisses stays dismissed to its end.
 type Verdict struct {
-	// Either Node or Workload is set. All four are matched exactly.
+	// Either Node or Workload is set. All four are matched exactly; but see clusterAmong.
 	Cluster, Node       string
 	Namespace, Workload string
 	From, To            int64 // It covers the steps from From up to, but not including, To.
@@ -158,7 +158,7 @@ func (t *Tracker) Run(in Input, out *output.Writer) {
 	t.verdicts = map[verdictKey]*Verdict{}
 	for i, v := range in.Verdicts {
 		if v.From <= now && now < v.To {
-			node := source.NodeKey{Cluster: v.Cluster, Node: v.Node}
+			node := source.NodeKey{Cluster: v.clusterAmong(in.Allocation), Node: v.Node}
 			workload := source.WorkloadKey{Namespace: v.Namespace, Name: v.Workload}
 			t.verdicts[verdictKey{node, workload}] = &in.Verdicts[i]
 		}

@@ -2,6 +2,7 @@ package failure
 
 import (
 	"cmp"
+	"slices"
 
 	"github.com/varvedb/varve/gpu/allocation"
 	"github.com/varvedb/varve/gpu/source"
@@ -30,4 +31,25 @@ func (t *Tracker) Name(naming allocation.Naming) {
 		w.Cluster = f.Cluster
 		return w
 	})
+}
+
+// clusterAmong returns the cluster of the verdict's subject. One that has been given without a cluster goes on to apply
+// once its subject has got one, unless several clusters have a node or a workload of that name.
+func (v *Verdict) clusterAmong(held *allocation.Tracker) string {
+	if v.Cluster != "" {
+		return v.Cluster
+	}
+	workload := source.WorkloadKey{Namespace: v.Namespace, Name: v.Workload}
+	isHeld := func(l allocation.Lease) bool { return l.Peers.WorkloadKey == workload }
+	clusters := map[string]bool{}
+	only := ""
+	for _, d := range held.GPUs {
+		if (v.Node != "" && d.Node == v.Node) || (v.Workload != "" && slices.ContainsFunc(d.Leases, isHeld)) {
+			clusters[d.Cluster], only = true, d.Cluster
+		}
+	}
+	if len(clusters) > 1 {
+		return ""
+	}
+	return only
 }

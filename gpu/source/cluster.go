@@ -347,14 +347,7 @@ func (s *Step) On(index map[WorkloadKey][]*Row, node NodeKey, key WorkloadKey) [
 
 // OfNamespace is like On for the descriptions of a pod's namespace.
 func (s *Step) OfNamespace(node NodeKey, pod WorkloadKey) []*Row {
-	if rows := s.ofNamespaceIn(s.Namespaces, node, pod); len(rows) > 0 {
-		return rows
-	}
-	return s.ofNamespaceIn(s.lastNamespaces, node, pod)
-}
-
-func (s *Step) ofNamespaceIn(index map[WorkloadKey][]*Row, node NodeKey, pod WorkloadKey) []*Row {
-	rows := s.InCluster(index[WorkloadKey{Namespace: pod.Namespace}], node.Cluster)
+	rows := s.InCluster(s.Namespaces[WorkloadKey{Namespace: pod.Namespace}], node.Cluster)
 	// Among shards, a namespace and its pods are in different feeds. But a feed without GPU nodes must be at their site.
 	mentions := s.mentions[node]
 	rows = keep(rows, func(r *Row) bool {

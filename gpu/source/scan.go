@@ -22,7 +22,7 @@ const Lookback = 15 * time.Minute
 type Scan struct {
 	Inputs    []rules.Selector // Each names one metric. Only scrapeTime and the functions of histograms have several.
 	function  Function
-	window    time.Duration // Of the functions of histograms. For lastValue, it extends the lookback.
+	window    time.Duration // Of the functions of histograms. Others look back that much further.
 	ahead     time.Duration // How long after each step the scan is evaluated; see descriptionDelay.
 	bits      bitMask
 	condition condition // It may be empty.
@@ -53,17 +53,22 @@ const (
 // The functions that only the model uses.
 const (
 	scrapeTime    Function = "scrape_time"     // The timestamp of the first input that has a sample, in seconds.
+	successTime   Function = "success_time"    // The timestamp of a sample that is not 0.
 	lastValue     Function = "last_value"      // Unlike the current sample, it bridges a failed scrape.
 	sinceLastStep Function = "since_last_step" // The last value since the previous step, even of an ended series.
 	recentMinimum Function = "recent_minimum"
 	stepIncrease  Function = "step_increase" // It is negative at a counter reset.
-	// These two read the samples since the previous step, of each HA replica; see evidence.go.
+	// These three read the samples since the previous step, of each HA replica; see evidence.go.
 	stepMaximum Function = "step_maximum"
+	stepMinimum Function = "step_minimum"
 	stepChanges Function = "step_changes"
 	// The rates of a histogram. The inputs are its native series, and the sum and count of its classic series.
 	sumRate   Function = "sum_rate"
 	countRate Function = "count_rate"
 )
+
+// maxNamed is how many targets or GPUs a scan is narrowed to. It keeps the matcher within the limits of a query.
+const maxNamed = 500
 
 // narrow returns the scan of those series that also satisfy m, which may be nil.
 func (s Scan) narrow(m *labels.Matcher) Scan {
@@ -124,13 +129,17 @@ func (s Scan) Expr(interval int64) string {
 		for _, next := range s.Inputs[1:] {
 			expr += fmt.Sprintf(" or timestamp(%s)", next)
 		}
+	case successTime:
+		expr = fmt.Sprintf("(timestamp(%s) and %[1]s > 0)", input)
 	case lastValue:
 		// The query runs s.ahead after the step, so the longer range still starts one lookback before the step.
 		expr = fmt.Sprintf("last_over_time(%s[%s])", input, model.Duration(s.window+Lookback+s.ahead))
 	case sinceLastStep:
 		expr = fmt.Sprintf("last_over_time(%s[%dms])", input, interval)
 	case stepMaximum:
-		expr = fmt.Sprintf("max_over_time(%s[%dms])", input, interval)
+		expr = fmt.Sprintf("max_over_time(%s[%dms])", input, interval+s.window.Milliseconds())
+	case stepMinimum:
+		expr = fmt.Sprintf("min_over_time(%s[%dms])", input, interval+s.window.Milliseconds())
 	case stepChanges:
 		expr = fmt.Sprintf("changes(%s[%dms])", input, interval)
 	case stepIncrease:

@@ -135,7 +135,25 @@ func (s *Scanner) ReadFields(
 		}
 	}
 	in.tables = append(in.tables, ofFields...)
-	return in, nil
+	return in, s.readScrapes(ctx, query, in, ofSchedulers)
+}
+
+// readScrapes adds the times of the targets' successful scrapes, if the input says how any GPU is shared.
+func (s *Scanner) readScrapes(ctx context.Context, query rules.QueryFunc, in *Input, reads []*Read) error {
+	isOfSharing := func(rows []Row) bool { return len(rows) > 0 && rows[0].Traits&ofSharing != 0 }
+	for _, r := range reads {
+		if r.Field != FieldTargetInfo || !slices.ContainsFunc(in.tables, isOfSharing) {
+			continue
+		}
+		times := r.sampleTimes(Lookback)
+		times.Scan.function = successTime
+		rows, err := s.read(ctx, query, times, in.Steps, nil)
+		if err != nil {
+			return err
+		}
+		in.tables = append(in.tables, rows)
+	}
+	return nil
 }
 
 // ReadSightings adds rows for the GPUs that have had a sample since the previous step, even if its series has ended.
@@ -222,8 +240,9 @@ func (s *Scanner) readSteps(
 	if !s.AsStored {
 		sc = sc.acrossRenames(r.Schema)
 	}
-	q := rules.Query{Expr: sc.Expr(steps.Interval), Steps: steps, Lookback: Lookback}
-	q.EveryReplica = sc.function == stepMaximum || sc.function == stepChanges
+	// Whether 1 is a ratio or a percentage shows only in the other values of its metric, as they were sent.
+	q := rules.Query{Expr: sc.Expr(steps.Interval), Steps: steps, Lookback: Lookback, PlainAliases: true}
+	q.EveryReplica = sc.function == stepMaximum || sc.function == stepMinimum || sc.function == stepChanges
 	// Descriptions are read ahead of the steps; table.finish moves the points back.
 	q.Steps.Start += r.Scan.ahead.Milliseconds()
 	q.Steps.End += r.Scan.ahead.Milliseconds()
@@ -231,10 +250,10 @@ func (s *Scanner) readSteps(
 	if r.Traits&(OfWorkload|isFact|isTotal|isDescription) != 0 {
 		q.Lookback = MinSilence
 	}
-	if r.Field == fieldSampleTime { // Only a stale marker may end a series within the further steps.
-		ahead := lookAhead(steps.Interval)
-		q.Steps.End += ahead
-		q.Lookback = MinSilence + time.Duration(ahead)*time.Millisecond
+	if r.Field == fieldSampleTime { // Only a stale marker may end a series beyond the step.
+		stride, distance := s.cfg.lookAhead()
+		q.Steps.Interval, q.Steps.End = stride, q.Steps.End+distance
+		q.Lookback = r.Scan.window + time.Duration(distance)*time.Millisecond
 	}
 	isThinned := false
 	if s.cfg.MaxReadBytes > 0 {

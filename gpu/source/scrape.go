@@ -1,6 +1,7 @@
 package source
 
 import (
+	"cmp"
 	"slices"
 
 	"github.com/prometheus/prometheus/promql"
@@ -8,9 +9,10 @@ import (
 
 // Without a stale marker, a fact stays within the lookback for minutes after it has ended. The time of its last sample
 // shows that it has: a complete scrape lacks it. A scrape arrives in several requests, so it is known to be complete
-// only once a later one has begun to arrive. The times are therefore read a little ahead of the step.
+// only once a later one has begun to arrive. The times are therefore read a little ahead of the step. The same goes for
+// the rows that say how a GPU is shared.
 
-// fieldSampleTime is the field of a fact's follow-up read, which returns the times of its samples.
+// fieldSampleTime is the field of a follow-up read that returns the times of a series' samples.
 const fieldSampleTime Field = "sample_time"
 
 // seriesKey identifies a row within a step.
@@ -31,7 +33,8 @@ func (s *Step) samplingOf(times *Row) sampling {
 	if times == nil {
 		return sampling{}
 	}
-	horizon := s.Time + lookAhead(s.Length())
+	_, distance := s.Config.lookAhead()
+	horizon := s.Time + distance
 	ahead := times.Points // The first is that of the step.
 	if i := slices.IndexFunc(ahead, func(p promql.FPoint) bool { return p.T > horizon }); i >= 0 {
 		ahead = ahead[:i]
@@ -41,12 +44,21 @@ func (s *Step) samplingOf(times *Row) sampling {
 	return sampling{last: Millis(times.Value), continues: continues, breaksOff: !continues && !hasStaleMarker}
 }
 
-// lookAhead returns how far beyond a step fieldSampleTime is read, which is a whole number of steps.
-func lookAhead(interval int64) int64 {
-	return interval * max(1, descriptionDelay.Milliseconds()/interval)
+// lookAhead returns the interval at which fieldSampleTime is read, which divides that of the steps, and how far beyond
+// a step. That is no further than live evaluation can see, or else a backfill would end facts sooner.
+func (c *Config) lookAhead() (stride, distance int64) {
+	const maxHalvings = 3
+	visible := min(c.Offset, descriptionDelay).Milliseconds()
+	stride = c.Interval.Milliseconds()
+	for halvings := range maxHalvings + 1 {
+		if part := stride >> halvings; part <= visible && part<<halvings == stride {
+			return part, visible / part * part
+		}
+	}
+	return stride, 0
 }
 
-// scrapes holds what the facts of a feed show of its scrapes up to a step.
+// scrapes holds what the series of a target show of its scrapes up to a step.
 type scrapes struct {
 	newest   int64
 	complete int64 // The newest that another one has followed.
@@ -75,4 +87,37 @@ func (c *scrapes) haveEnded(fact sampling) bool { return fact.breaksOff && fact.
 // their target has fallen silent, and not all at the same step.
 func (c *scrapes) areFadingSince(earlier scrapes) bool {
 	return c.newest <= earlier.newest && c.complete < c.newest
+}
+
+// withoutEnded drops the rows of sharing that a complete scrape lacks. A target need not have any such rows left, so
+// witnesses has the rows of up and of presence, which show its scrapes too.
+func (s *Step) withoutEnded(sharing, witnesses []*Row, times map[seriesKey]*Row) []*Row {
+	samplingOf := func(r *Row) sampling { return s.samplingOf(times[seriesKey{r.Then, r.LabelSet}]) }
+	earlier := s.scrapes
+	s.scrapes = map[target]*scrapes{}
+	of := func(r *Row) target {
+		t := s.targetOf(r)
+		t.scheduler = ""
+		return t
+	}
+	for _, r := range sharing {
+		key := of(r)
+		if s.scrapes[key] == nil {
+			s.scrapes[key] = &scrapes{}
+		}
+		s.scrapes[key].add(samplingOf(r))
+	}
+	for _, r := range witnesses {
+		switch c := s.scrapes[of(r)]; {
+		case c == nil:
+		case r.Field == FieldPresence: // It is not read ahead.
+			c.add(sampling{last: Millis(r.Value)})
+		default:
+			c.add(s.samplingOf(r))
+		}
+	}
+	for key, c := range s.scrapes {
+		c.follow(*cmp.Or(earlier[key], &scrapes{}))
+	}
+	return slices.DeleteFunc(sharing, func(r *Row) bool { return s.scrapes[of(r)].haveEnded(samplingOf(r)) })
 }

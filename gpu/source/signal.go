@@ -181,7 +181,6 @@ func (s *Scanner) appendSignals(
 func changedTargets(
 	ctx context.Context, query rules.QueryFunc, steps rules.Steps, of *Read,
 ) (_ *labels.Matcher, changed bool) {
-	const maxTargets = 500 // It keeps the matcher within the limits of a query.
 	// Skipping is safe only if the read's condition, "> 0", would drop the zero increase of the other targets anyway.
 	if of.Scan.function != stepIncrease || of.If != isPositive {
 		return nil, true
@@ -190,7 +189,7 @@ func changedTargets(
 	window := Lookback.Milliseconds() + steps.Interval
 	expr := fmt.Sprintf("group by (instance) (changes(%s[%dms]) > 0)", of.Scan.Inputs[0], window)
 	m, err := query(ctx, rules.Query{Expr: expr, Steps: steps})
-	if err != nil || len(m) > maxTargets {
+	if err != nil || len(m) > maxNamed {
 		return nil, true
 	}
 	var targets []string

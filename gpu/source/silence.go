@@ -2,7 +2,6 @@ package source
 
 import (
 	"cmp"
-	"maps"
 	"slices"
 	"strconv"
 	"strings"
@@ -35,11 +34,11 @@ func (s *Step) RulesOut(node NodeKey, pod WorkloadKey) bool {
 	return slices.ContainsFunc(s.mentions[node], listsAll) && len(s.On(s.Pending, node, pod)) == 0
 }
 
-// description is a row of FieldNamespaceInfo at the last step that had it.
+// description is the last row that has described a namespace, or a workload that has requested GPUs.
 type description struct {
 	Row
 	targets []Row // See Step.Targets.
-	heard   int64 // That step.
+	heard   int64 // The last step that had it.
 }
 
 // descriptionKey identifies a description by its content, which is the same for every scanner.
@@ -48,55 +47,70 @@ type descriptionKey struct {
 	labels string
 }
 
-// rememberNamespaces fills s.lastNamespaces with the descriptions whose metric has fallen silent.
-func (s *Step) rememberNamespaces() {
-	for _, rows := range s.Namespaces {
-		for _, r := range rows {
-			if r.Then != nil { // Any other row only repeats one of these.
-				s.remember(r)
-			}
-		}
+// indexOf returns the index that has the current descriptions of a row's kind.
+func (s *Step) indexOf(r *Row) map[WorkloadKey][]*Row {
+	if r.Field == FieldNamespaceInfo {
+		return s.Namespaces
 	}
-	var rows []*Row
-	for _, d := range s.descriptions {
-		rows = append(rows, &d.Row)
-	}
-	s.assignFeeds(rows)
-	s.forgetNamespaces()
+	return s.Workloads
+}
 
-	s.lastNamespaces = map[WorkloadKey][]*Row{}
-	for _, d := range s.descriptions {
-		if d.heard == s.Time {
-			continue
-		}
-		s.lastNamespaces[d.subject()] = append(s.lastNamespaces[d.subject()], &d.Row)
+// bridgeDescriptions adds to the indexes the last descriptions from metrics that have fallen silent.
+func (s *Step) bridgeDescriptions() {
+	for _, rows := range s.Namespaces {
+		s.remember(rows)
+	}
+	for key := range s.Requested {
+		s.remember(s.Workloads[key])
+	}
+	for _, d := range s.silentDescriptions() {
+		index, key := s.indexOf(&d.Row), d.subject()
+		index[key] = append(index[key], &d.Row)
+		slices.SortFunc(index[key], func(a, b *Row) int { return cmp.Or(a.rank-b.rank, byLabels(a, b)) })
 		if key := s.instanceOf(&d.Row); len(s.Targets(&d.Row)) == 0 {
 			for i := range d.targets {
 				s.targets[key] = append(s.targets[key], &d.targets[i])
 			}
 		}
 	}
-	for _, rows := range s.lastNamespaces {
-		slices.SortFunc(rows, func(a, b *Row) int {
-			return cmp.Or(strings.Compare(a.Selector[0].Value, b.Selector[0].Value), byLabels(a, b))
-		})
-	}
 }
 
-func (s *Step) remember(r *Row) {
-	d := &description{Row: r.detached(), heard: s.Time}
-	for _, up := range s.Targets(r) {
-		d.targets = append(d.targets, up.detached())
+func (s *Step) remember(rows []*Row) {
+	for _, r := range rows {
+		if r.Then == nil { // The row of a follow-up read only repeats another.
+			continue
+		}
+		key := descriptionKey{r.Read, r.key}
+		d := s.descriptions[key]
+		if d == nil {
+			d = &description{}
+			s.descriptions[key] = d
+		}
+		d.Row, d.heard, d.targets = r.detached(), s.Time, d.targets[:0]
+		d.feed = r.feed
+		for _, up := range s.Targets(r) {
+			d.targets = append(d.targets, up.detached())
+		}
 	}
-	s.descriptions[descriptionKey{r.Read, r.key}] = d
 }
 
 // detached returns a copy of the row that can outlast its table.
 func (r *Row) detached() Row { return Row{LabelSet: r.LabelSet, Read: r.Read, Value: r.Value} }
 
-// forgetNamespaces drops a description once its namespace has a newer one, or its metric has gone on without it. The
-// series of a silent metric do not all end at the same step, hence the margin.
-func (s *Step) forgetNamespaces() {
+// silentDescriptions returns those that the step lacks, but that still hold. It forgets one once its subject has a
+// newer one or has ended, or its metric has gone on without it. The series of a silent metric do not all end at the
+// same step, hence the margin.
+func (s *Step) silentDescriptions() (silent []*description) {
+	var lacking []*Row
+	for _, d := range s.descriptions {
+		if d.heard < s.Time {
+			lacking = append(lacking, &d.Row)
+		}
+	}
+	if len(lacking) == 0 {
+		return nil
+	}
+	s.assignFeeds(lacking)
 	type metricKey struct {
 		read *Read
 		target
@@ -105,19 +119,27 @@ func (s *Step) forgetNamespaces() {
 	metricOf := func(d *description) metricKey { return metricKey{d.Read, s.targetOf(&d.Row), d.feed} }
 	heard := map[metricKey]int64{}
 	for _, d := range s.descriptions {
-		heard[metricOf(d)] = max(heard[metricOf(d)], d.heard)
+		key := metricOf(d)
+		heard[key] = max(heard[key], d.heard)
 	}
-	maps.DeleteFunc(s.descriptions, func(_ descriptionKey, d *description) bool {
+	for key, d := range s.descriptions {
 		if d.heard == s.Time {
-			return false
+			continue
 		}
 		replaces := func(r *Row) bool {
 			isSameSite := d.feed == nil || r.feed == nil || d.feed.site == r.feed.site
 			return r.Read == d.Read && isSameSite && s.targetOf(r).cluster == s.targetOf(&d.Row).cluster
 		}
+		isReplaced := slices.ContainsFunc(s.indexOf(&d.Row)[d.subject()], replaces)
 		isDeleted := heard[metricOf(d)]-d.heard > MinSilence.Milliseconds()
-		return isDeleted || s.Since(d.heard) > s.Config.Expiry || slices.ContainsFunc(s.Namespaces[d.subject()], replaces)
-	})
+		hasEnded := d.Field == FieldWorkloadInfo && len(s.Requested[d.subject()]) == 0
+		if isReplaced || isDeleted || hasEnded || s.Since(d.heard) > s.Config.Expiry {
+			delete(s.descriptions, key)
+		} else {
+			silent = append(silent, d)
+		}
+	}
+	return silent
 }
 
 // Silences yields an ID for each feed and description that recent samples may no longer show, and the last step that
@@ -142,6 +164,9 @@ const AnyOfSchedulers = ofScheduler
 func (s *Step) Recall(in *Input, ids map[string]bool) {
 	past := NewStep(s.Config, nil)
 	past.Advance(in.Steps.Start, in, func(*Row) {})
+	for _, rows := range past.Workloads { // That step may have had only the last known requests, which past lacks.
+		past.remember(rows)
+	}
 	for key, f := range past.feeds {
 		if ids[f.id()] {
 			s.feeds[key] = f

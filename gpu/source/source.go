@@ -352,6 +352,7 @@ type Read struct {
 	Custom       bool    // A tenant has written or changed the scan.
 	Weighs       bool    // Its values are the weights of a HistogramMean.
 	readings     span    // See IsReading.
+	rank         int     // Its position among all reads.
 }
 
 func (s *Source) newRead(name Field, m metric, schema *Schema, sc Scan) *Read {
@@ -372,6 +373,11 @@ func Readers(sources []*Source, cfg Config) (readers []Reader) {
 		signalSchema := s.signalSchema(cfg)
 		for _, prefix := range prefixes {
 			readers = append(readers, s.newReader(prefix, fieldSchema, signalSchema))
+		}
+	}
+	for i, r := range AllReads(readers) {
+		if r.rank = 2 * i; r.Then != nil {
+			r.Then.rank = r.rank + 1
 		}
 	}
 	return readers
@@ -432,7 +438,9 @@ func (s *Source) fieldRead(schema *Schema, name Field, m metric, input rules.Sel
 	case name == fieldScrapeTime:
 		r.Scan.function = scrapeTime
 	case Traits[name]&isFact != 0:
-		r.Then = s.newRead(fieldSampleTime, m, schema, Scan{Inputs: sc.Inputs, function: scrapeTime})
+		r.Then = r.sampleTimes(MinSilence)
+	case Traits[name]&ofSharing != 0:
+		r.Then = r.sampleTimes(Lookback)
 	case Traits[name]&isDescription != 0:
 		// Step.dropSuperseded combines these two reads.
 		r.Scan.function = lastValue
@@ -448,6 +456,14 @@ func (s *Source) fieldRead(schema *Schema, name Field, m metric, input rules.Sel
 		r.Scan.window = MinSilence
 	}
 	return r
+}
+
+// sampleTimes returns the read of the times of r's samples, which count for the given lookback.
+func (r *Read) sampleTimes(lookback time.Duration) *Read {
+	sc := Scan{Inputs: r.Scan.Inputs, function: scrapeTime, window: lookback}
+	times := r.newRead(fieldSampleTime, metric{Selector: r.Selector}, r.Schema, sc)
+	times.Custom = r.Custom
+	return times
 }
 
 // descriptionDelay is how much later than the exporter a scheduler may tell of a workload. Live evaluation sees only as

@@ -32,8 +32,8 @@ type Step struct {
 	feeds   map[feedKey]*feed
 	sites   map[labels.Label]bool // See findSites.
 
-	descriptions   map[descriptionKey]*description
-	lastNamespaces map[WorkloadKey][]*Row // Like Namespaces, but from metrics that have fallen silent.
+	descriptions map[descriptionKey]*description
+	scrapes      map[target]*scrapes // Of the targets that say how GPUs are shared.
 
 	// Resolve sets these.
 	gpuNodes       nodeIndex
@@ -60,7 +60,7 @@ func (s *Step) Since(at int64) time.Duration {
 }
 
 // LoadHistory takes the last known facts of silent schedulers from a Step that has seen the preceding steps.
-func (s *Step) LoadHistory(past *Step) { s.feeds = past.feeds }
+func (s *Step) LoadHistory(past *Step) { s.feeds, s.scrapes = past.feeds, past.scrapes }
 
 // Advance moves to a later step, and calls observeGPU with each row of a GPU, beginning with the presence rows.
 func (s *Step) Advance(at int64, in *Input, observeGPU func(*Row)) {
@@ -83,7 +83,8 @@ func (s *Step) Advance(at int64, in *Input, observeGPU func(*Row)) {
 
 	facts := map[target][]*Row{}
 	times := map[seriesKey]*Row{}
-	var nonFacts []*Row // The other rows of schedulers.
+	var nonFacts []*Row           // The other rows of schedulers.
+	var sharing, witnesses []*Row // See withoutEnded.
 	for r := range in.Rows {
 		if !r.Advance(at) || !IsFinite(r.Value) {
 			continue
@@ -91,6 +92,8 @@ func (s *Step) Advance(at int64, in *Input, observeGPU func(*Row)) {
 		switch {
 		case r.Field == FieldFailedRead:
 			s.FailedReads = append(s.FailedReads, r)
+		case r.Scan.function == successTime:
+			witnesses = append(witnesses, r)
 		case r.Field == fieldSampleTime:
 			times[seriesKey{r.Read, r.LabelSet}] = r
 		case r.Field == FieldTargetInfo:
@@ -103,9 +106,17 @@ func (s *Step) Advance(at int64, in *Input, observeGPU func(*Row)) {
 		case r.Traits&ofScheduler != 0:
 			s.indexRow(r)
 			nonFacts = append(nonFacts, r)
+		case r.Traits&ofSharing != 0:
+			sharing = append(sharing, r)
+		case r.Field == FieldPresence && len(r.Fields[FieldHolder]) > 0:
+			witnesses = append(witnesses, r)
+			fallthrough
 		default:
 			observeGPU(r)
 		}
+	}
+	for _, r := range s.withoutEnded(sharing, witnesses, times) {
+		observeGPU(r)
 	}
 	limitIndex(s.targets)
 
@@ -129,7 +140,7 @@ func (s *Step) Advance(at int64, in *Input, observeGPU func(*Row)) {
 	for _, index := range []map[WorkloadKey][]*Row{s.Times, s.Workloads, s.Namespaces, s.Running, s.Ended, s.Pending} {
 		limitIndex(index)
 	}
-	s.rememberNamespaces()
+	s.bridgeDescriptions()
 }
 
 // indexRow indexes a row of a scheduler that is no fact.
