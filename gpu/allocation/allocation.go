@@ -47,7 +47,9 @@ type GPU struct {
 	Holders   []Holder
 	Usages    []Usage              // Also empty if the size of a partition is unknown.
 	Overruled []source.WorkloadKey // The exporter names them, but their scheduler contradicts it.
-	deleted   []source.WorkloadKey // Those of them that are deleted pods. They outlast the GPU's silence.
+	deleted   []source.WorkloadKey // Those that a list has ruled out. They outlast the GPU's silence.
+
+	Carried []Unplaced // They take the place of time that nobody holds; see carry.
 
 	Leases         []Lease
 	LastLeases     []Lease // The leases of the previous step.
@@ -105,6 +107,7 @@ func (t *Tracker) follow(devices []*inventory.Device) {
 			t.byID[d.ID] = &GPU{Device: d}
 		}
 		t.GPUs[i] = t.byID[d.ID]
+		t.GPUs[i].Carried = nil
 		d.Omitted = false
 	}
 }
@@ -125,7 +128,6 @@ func (t *Tracker) Run(devices []*inventory.Device, hasFailed func(*GPU) bool, ou
 		}
 		t.withdraw(h)
 	}
-	t.findUnplaced()
 	t.findKnownOwnership()
 	t.findOmitted(hasFailed)
 
@@ -142,6 +144,7 @@ func (t *Tracker) Run(devices []*inventory.Device, hasFailed func(*GPU) bool, ou
 	for _, h := range t.Hosts {
 		h.save(out)
 	}
+	t.findUnplaced(hasFailed)
 	t.recordJobHosts(out)
 	t.recordTotals(out)
 	t.recordSchedulerTotals(out)

@@ -67,7 +67,7 @@ func (c *reconciler) hostOf(key source.NodeKey) *Host {
 // countsWholeGPUs reports whether the scheduler appears to count physical GPUs on a node, not time slices or
 // partitions.
 func (h *Host) countsWholeGPUs() bool {
-	return !h.IsSliced && !h.isPartitioned()
+	return !h.IsSliced && !h.isPartitioned() && profileIn(h.product) == anyProfile
 }
 
 func (h *Host) isPartitioned() bool {
@@ -202,9 +202,6 @@ func (c *reconciler) compareAllocation(a *allocation) {
 	}
 
 	result := Comparison{Check: CheckAllocation, NodeKey: h.NodeKey, Workload: a.workload, Ledger: min(1, a.held)}
-	// A node on which only four of eight GPUs report looks time-sliced, as its capacity is twice its GPUs (IsSliced).
-	// But one workload would not request all slices of a node, so a request for its full capacity is in whole GPUs.
-	hasWholeNode := a.requested == h.capacity && !h.isPartitioned()
 	running := len(c.step.InCluster(c.step.Running[a.workload], a.cluster)) > 0
 	switch {
 	case a.demand == nil && running: // It has its GPUs by other means, such as a DRA claim.
@@ -217,7 +214,7 @@ func (c *reconciler) compareAllocation(a *allocation) {
 		return
 	case c.tracker.isJobHost(h.Cluster, a.demand.Claims()): // Its jobs pay instead.
 		return
-	case a.requested > 0 && (h.countsWholeGPUs() || hasWholeNode):
+	case a.requested > 0 && h.countsWholeGPUs():
 		result.Scheduler = a.requested
 		result.Ledger = a.held
 	default:

@@ -14,7 +14,7 @@ const (
 	recordOwnership = "ownership" // Of a GPU: its ownership is known, but the current samples would not show that.
 	recordWithdrawn = "withdrawn" // Of a GPU.
 	recordLease     = "lease"     // Of a GPU: an owner that the exporter does not name, and when it was last confirmed.
-	recordDeleted   = "deleted"   // Of a GPU: a pod that its exporter still names; see hasLeft.
+	recordDeleted   = "deleted"   // Of a GPU: a pod or job that its exporter still names; see hasLeft.
 	recordMark      = "mark"      // Of a node; see mark.
 	recordStray     = "stray"     // Of a node; see compareLabels.
 	recordUnlabeled = "unlabeled" // Likewise.

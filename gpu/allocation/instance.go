@@ -59,9 +59,9 @@ func (i instance) isInUse() bool {
 	return slices.ContainsFunc(i.gpu.Partitions, isBusy) || slices.ContainsFunc(i.gpu.PartReadings, holdsMemory)
 }
 
-// instances returns the partitions that a node's exporter reports, in a stable order.
-func (t *Tracker) instances(h *Host) (all []instance) {
-	for _, d := range h.GPUs {
+// instances returns the partitions that an exporter reports for some GPUs, in a stable order.
+func (t *Tracker) instances(gpus []*GPU) (all []instance) {
+	for _, d := range gpus {
 		if !d.Reporting(t.step.Time) || d.IsWhole() {
 			continue
 		}
@@ -83,14 +83,15 @@ func (h *Host) countsPartitions() bool {
 	return !showsWholeGPU && !countsBoards && h.isPartitioned()
 }
 
-// isFor reports whether a holder uses a request. It may be a job inside the pod.
-func (o Holder) isFor(q Request) bool {
+// isUsedBy reports whether a holder uses the request. It may be a job inside the pod.
+func (q Request) isUsedBy(o Holder) bool {
 	isInPod := !q.Workload.IsJob() && o.Key.IsJob() && o.Row.Claims().Pod == q.Workload
 	return o.Key == q.Workload || isInPod
 }
 
 // lackingProfiles returns the profiles that a workload has requested on a node, but does not hold. fits is false if it
-// holds a partition that it has not requested.
+// holds a partition that it has not requested. A workload that keeps a part of a silent GPU lacks nothing, because its
+// share is all that is known of that GPU.
 func (t *Tracker) lackingProfiles(h *Host, q Request) (lacking []string, fits bool) {
 	lacking = slices.Clone(q.profiles)
 	if q.gpus > 0 && h.countsPartitions() {
@@ -100,12 +101,13 @@ func (t *Tracker) lackingProfiles(h *Host, q Request) (lacking []string, fits bo
 		return nil, true
 	}
 	fits = true
+	silentShare := 0.0
 	for _, d := range h.GPUs {
 		if l := d.lease(q.Workload); l != nil && !d.Reporting(t.step.Time) {
-			lacking = t.withoutShare(lacking, d.Model, l.Share)
+			silentShare += l.Share
 		}
 		for _, o := range d.Holders {
-			if !o.isFor(q) || d.IsWhole() {
+			if !q.isUsedBy(o) || d.IsWhole() {
 				continue
 			}
 			if i := slices.IndexFunc(lacking, instance{d, o.Row}.satisfies); i >= 0 && o.Row.Partition != "" {
@@ -115,26 +117,10 @@ func (t *Tracker) lackingProfiles(h *Host, q Request) (lacking []string, fits bo
 			}
 		}
 	}
-	return lacking, fits
-}
-
-// withoutShare removes the profiles that a share of a silent GPU accounts for. A share that is too small for any is
-// that of a shared instance.
-func (t *Tracker) withoutShare(profiles []string, model string, share float64) []string {
-	const tolerance = 1e-9
-	total := len(profiles)
-	profiles = slices.DeleteFunc(profiles, func(profile string) bool {
-		size := source.Known(t.step.ShareOf(model, profile), 0)
-		if size > share+tolerance {
-			return false
-		}
-		share -= size
-		return true
-	})
-	if len(profiles) == total && total > 0 {
-		return profiles[1:]
+	if keepsPart := silentShare != 0 && silentShare != float64(q.gpus); keepsPart {
+		return nil, fits
 	}
-	return profiles
+	return lacking, fits
 }
 
 // dropMisfits takes the partitions of a node away from a workload whose labels contradict its request.
@@ -149,21 +135,44 @@ func (t *Tracker) dropMisfits(h *Host, q Request) {
 	}
 }
 
+// dropVagueLabels deals with a job that is named on all instances of a GPU, as dcgm-exporter did before 4.8.2, and that
+// has no request to say which it has. It keeps only those that are in use.
+func (t *Tracker) dropVagueLabels(h *Host) {
+	mayBeVague := func(o Holder) bool { return o.Key.IsJob() && o.Row.Partition != "" && !h.hasRequest(o.Key) }
+	for _, d := range h.GPUs {
+		if !slices.ContainsFunc(d.Holders, mayBeVague) || !d.Holders[0].Row.IsOfInstance() {
+			continue
+		}
+		all := t.instances([]*GPU{d})
+		d.Holders = slices.DeleteFunc(slices.Clone(d.Holders), func(o Holder) bool {
+			lacksLabel := func(i instance) bool { return !i.isHeldBy(func(other Holder) bool { return other.Key == o.Key }) }
+			isOnAll := len(all) > 1 && !slices.ContainsFunc(all, lacksLabel)
+			return mayBeVague(o) && isOnAll && !instance{d, o.Row}.isInUse()
+		})
+	}
+}
+
 // fillInstances gives each request the partitions that it lacks. Workloads first take the instances in use that a hint
 // ties to them, or an idle workload would take the busy instance of another.
 func (t *Tracker) fillInstances(h *Host) {
-	var all []instance
+	short := slices.DeleteFunc(slices.Clone(h.requests), func(q Request) bool {
+		lacking, _ := t.lackingProfiles(h, q)
+		return len(lacking) == 0 || h.hasJustEnded(q.Workload)
+	})
+	if len(short) == 0 {
+		return
+	}
+	all := t.instances(h.GPUs)
+	named := slices.DeleteFunc(slices.Clone(all), func(i instance) bool { return !i.isHeldBy(Holder.IsNamed) })
 	for _, needsHint := range []bool{true, false} {
-		for _, q := range h.requests {
+		for _, q := range short {
 			lacking, _ := t.lackingProfiles(h, q)
-			if len(lacking) == 0 || h.hasJustEnded(q.Workload) {
-				continue
-			}
-			if all == nil {
-				all = t.instances(h)
-			}
 			for _, profile := range lacking {
-				if i, ok := t.chooseInstance(q, profile, all, needsHint); ok {
+				// A pod that is named on such an instance may have two time slices of it, so a free one is not its own.
+				isOwn := func(i instance) bool { return i.satisfies(profile) && i.isHeldBy(q.isUsedBy) }
+				mayBeSlice := !q.Workload.IsJob() && slices.ContainsFunc(named, isOwn)
+				i, ok := t.chooseInstance(q, profile, all, needsHint)
+				if ok && (!mayBeSlice || (!needsHint && i.isInUse())) {
 					t.grantInstance(q, i)
 				}
 			}
@@ -182,10 +191,9 @@ func (t *Tracker) chooseInstance(q Request, profile string, all []instance, need
 	if len(candidates) == 0 {
 		return instance{}, false
 	}
-	isNamed := func(o Holder) bool { return o.IsNamed() }
 	return slices.MinFunc(candidates, func(a, b instance) int {
 		return cmp.Or(
-			TrueFirst(!a.isHeldBy(isNamed), !b.isHeldBy(isNamed)),
+			TrueFirst(!a.isHeldBy(Holder.IsNamed), !b.isHeldBy(Holder.IsNamed)),
 			TrueFirst(a.profile() == profile, b.profile() == profile),
 			TrueFirst(a.isInUse(), b.isInUse()),
 			TrueFirst(hasHint(a), hasHint(b)),

@@ -24,6 +24,9 @@ type Host struct {
 	empty           bool // It runs no batch job.
 	schedulerSilent bool // The other fields hold the last known facts.
 
+	listings []*source.Row // The rows of source.FieldNodeInfo.
+	product  string        // Their name for the model of its GPUs.
+
 	IsSliced  bool    // The scheduler counts slices of its GPUs.
 	capacity  float64 // In GPUs or slices. NaN if it is unknown.
 	Offered   float64 // The part of the capacity that workloads can request.
@@ -93,12 +96,12 @@ func (t *Tracker) groupHosts() {
 		for _, r := range facts {
 			t.hostOfFact[t.step.NodeOfFact(r)] = h
 		}
-		t.applyFacts(h, facts, cmp.Or(previous[key], unknown))
+		t.applyFacts(h, t.step.About(t.step.Nodes, key), facts, cmp.Or(previous[key], unknown))
 	}
 }
 
 // applyFacts describes a node, given what it was at the last step.
-func (t *Tracker) applyFacts(h *Host, facts []*source.Row, previous *Host) {
+func (t *Tracker) applyFacts(h *Host, listings, facts []*source.Row, previous *Host) {
 	if len(facts) > 0 {
 		slices.SortFunc(h.GPUs, func(a, b *GPU) int {
 			return cmp.Or(cmp.Compare(a.Index, b.Index), cmp.Compare(a.ID, b.ID))
@@ -106,8 +109,10 @@ func (t *Tracker) applyFacts(h *Host, facts []*source.Row, previous *Host) {
 	}
 
 	var capacity, allocatable resourceSum
-	for _, r := range t.step.About(t.step.Nodes, h.NodeKey) {
+	h.listings = listings
+	for _, r := range listings {
 		h.Listed = true
+		h.product = cmp.Or(h.product, r.First(r.Labels.Model))
 		h.asOf = max(h.asOf, r.AsOf())
 		h.ListTime = max(h.ListTime, r.ListTime())
 	}
@@ -140,7 +145,7 @@ func (t *Tracker) applyFacts(h *Host, facts []*source.Row, previous *Host) {
 	h.capacity = capacity.value()
 	h.Offered = source.Known(allocatable.value(), h.capacity)
 	gpus := float64(len(h.GPUs)) // It is 0 if the checks describe a node that only its scheduler knows.
-	h.IsSliced = gpus > 0 && source.Known(h.capacity, h.Offered) >= 2*gpus
+	h.IsSliced = gpus > 0 && source.Known(h.capacity, h.Offered) >= 2*gpus && !h.countsBoards()
 	if h.Offered >= 0 && h.Offered < h.capacity {
 		withdrawnFraction := 1 - h.Offered/h.capacity
 		h.Withdrawn = int(math.Round(min(gpus, h.capacity) * withdrawnFraction))
@@ -149,6 +154,14 @@ func (t *Tracker) applyFacts(h *Host, facts []*source.Row, previous *Host) {
 	h.strays = previous.strays
 	h.unlabeled = previous.unlabeled
 	t.applyStatements(h, facts, previous)
+}
+
+// countsBoards reports whether a node's requests show that its capacity is not in slices, although its exporter shows
+// at most half as many GPUs. One workload would not request all slices of a node, and Slurm has no time slices.
+func (h *Host) countsBoards() bool {
+	isInBoards := func(q Request) bool { return float64(q.gpus) == h.capacity || q.Workload.IsJob() }
+	showsWholeGPUs := h.Reporting > 0 && !h.isPartitioned()
+	return showsWholeGPUs && !h.hasSharedProduct() && slices.ContainsFunc(h.requests, isInBoards)
 }
 
 // resourceSum adds up the kinds of GPUs that a node has. Only the first metric counts, because Slurm may run within

@@ -190,6 +190,10 @@ func (t *Tracker) hasLeft(d *GPU, key source.WorkloadKey, wasDeleted bool) bool 
 	if len(t.step.On(t.step.Ended, node, key)) > 0 {
 		return true
 	}
+	if key.IsJob() && wasDeleted { // A list has ruled it out, and its label must not count again in Slurm's outage.
+		d.deleted = append(d.deleted, key)
+		return true
+	}
 	if !key.IsJob() { // A pod that is deleted is never listed as ended, but only lacks in the later scrapes.
 		l := d.lease(key)
 		wasListed := wasDeleted || (l != nil && l.scheduled)

@@ -15,6 +15,9 @@ type Request struct {
 	Workload source.WorkloadKey // Unlike the row, the key is still valid at the next step.
 	gpus     int
 	profiles []string // One for each MIG instance that it has besides.
+	// mayShare is set if gpus counts MIG instances that fill their GPUs. The node's capacity omits those, and so does not
+	// show whether they are time-sliced.
+	mayShare bool
 }
 
 // maxRequest bounds the amount of one row, which may be any number.
@@ -32,14 +35,16 @@ func (t *Tracker) addRequest(h *Host, r *source.Row) {
 		h.requests = append(h.requests, Request{row: r, Workload: key})
 	}
 	q, amount := &h.requests[i], int(max(0, min(math.Ceil(r.Value), maxRequest)))
-	profile := requestedProfile(r)
+	// A node whose product names a profile calls its instances GPUs.
+	profile := cmp.Or(requestedProfile(r), profileIn(h.product))
 	// A GPU with a single instance, such as a 7g, is whole.
 	fillsGPU := func(d *GPU) bool { return t.step.ShareOf(d.Model, profile) == 1 }
 	if profile != anyProfile && !slices.ContainsFunc(h.GPUs, fillsGPU) {
 		q.profiles = append(q.profiles, slices.Repeat([]string{profile}, amount)...)
-	} else {
-		q.gpus += amount
+		return
 	}
+	q.gpus += amount
+	q.mayShare = q.mayShare || (requestedProfile(r) != anyProfile && !key.IsJob())
 }
 
 func (h *Host) hasRequest(key source.WorkloadKey) bool {
@@ -62,12 +67,15 @@ func (t *Tracker) allocate(h *Host) {
 	}
 	t.compareLabels(h)
 	for _, d := range h.GPUs {
+		earlier := len(d.Overruled)
 		d.overrule(func(key source.WorkloadKey) bool { return key.IsJob() && h.ListTime != 0 && t.isOldStray(h, key) })
+		d.deleted = append(d.deleted, d.Overruled[earlier:]...)
 	}
 	for _, q := range h.requests {
 		h.trim(q)
 		t.dropMisfits(h, q)
 	}
+	t.dropVagueLabels(h)
 	for _, d := range h.GPUs {
 		t.unshare(d)
 		if len(d.Holders) > 0 {
@@ -82,14 +90,14 @@ func (t *Tracker) allocate(h *Host) {
 	for _, q := range h.requests {
 		// On a node that shares its GPUs, q.gpus counts slices, which may all be on one GPU.
 		named := t.countNamed(h, q)
-		isShort := named == 0 || (named < min(q.gpus, len(h.GPUs)) && !h.IsSliced)
+		isShort := named == 0 || (named < min(q.gpus, len(h.GPUs)) && !h.IsSliced && !q.mayShare)
 		if isShort && !h.hasJustEnded(q.Workload) {
 			h.Unnamed = append(h.Unnamed, q)
 		}
 	}
-	slices.SortStableFunc(h.Unnamed, func(a, b Request) int {
-		return TrueFirst(!h.hasLease(a.Workload), !h.hasLease(b.Workload))
-	})
+	// If the exporter shows too few GPUs, that would make the workloads take turns, so the new ones choose last.
+	choosesFirst := func(q Request) bool { return h.hasLease(q.Workload) == (h.unseenGPUs() > 0) }
+	slices.SortStableFunc(h.Unnamed, func(a, b Request) int { return TrueFirst(choosesFirst(a), choosesFirst(b)) })
 	for _, q := range h.Unnamed {
 		t.fill(h, q)
 	}
@@ -225,7 +233,7 @@ func (t *Tracker) unshare(d *GPU) {
 	}
 	first := d.Holders[i].Key
 	// Pods request time slices under the name of whole GPUs. Only the node's capacity shows that they do not.
-	isExclusive := first.IsJob() || h.capacity <= float64(len(h.GPUs))
+	isExclusive := first.IsJob() || (h.capacity <= float64(len(h.GPUs)) && !h.requests[h.requestOf[first]].mayShare)
 	d.overrule(func(key source.WorkloadKey) bool { return key != first && (isExclusive || t.isOldStray(h, key)) })
 }
 

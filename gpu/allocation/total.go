@@ -2,6 +2,7 @@ package allocation
 
 import (
 	"cmp"
+	"maps"
 	"math"
 	"slices"
 
@@ -42,7 +43,7 @@ type part struct {
 func (t *Tracker) findParts() map[part]float64 {
 	firstRead := map[total]*source.Read{}
 	parts := map[part]float64{}
-	var gated []part
+	isGated := map[part]bool{}
 	for _, r := range t.step.Totals {
 		key := total{cluster: t.clusterOf(r), scheduler: cmp.Or(r.Scheduler, r.Kind), field: r.Field}
 		key.isOfWaitingPods = r.Field == source.FieldTotalQueued && r.IsPerPod()
@@ -55,29 +56,47 @@ func (t *Tracker) findParts() map[part]float64 {
 			p.queue = r.First(r.Labels.Queue)
 		}
 		parts[p] = max(parts[p], r.Value)
-		if key.isOfWaitingPods && t.isGated(r) {
-			gated = append(gated, p)
+		if !key.isOfWaitingPods {
+			continue
+		}
+		for _, state := range t.step.InCluster(t.step.Pending[r.Claims().Key()], t.step.ClusterOf(r)) {
+			if state.Field == source.FieldWorkloadGated {
+				isGated[p] = isGated[p] || state.Value > 0
+			}
 		}
 	}
-	for _, p := range gated {
-		ofQueues := p.total
-		ofQueues.isOfWaitingPods = false
-		if firstRead[ofQueues] != nil {
-			delete(parts, p)
-		}
-	}
+	dropQueuedPods(parts, isGated)
 	return parts
 }
 
-func (t *Tracker) isGated(r *source.Row) bool {
-	states := t.step.InCluster(t.step.Pending[r.Claims().Key()], t.step.ClusterOf(r))
-	return slices.ContainsFunc(states, func(s *source.Row) bool { return s.Field == source.FieldWorkloadGated })
+// dropQueuedPods removes the waiting pods that a queue counts too, which are those that it gates. isGated has the pods
+// whose gates a metric describes. If it has none of a cluster, as many pods as the queues hold may be gated.
+func dropQueuedPods(parts map[part]float64, isGated map[part]bool) {
+	inQueues, showsGates := map[total]float64{}, map[total]bool{}
+	for p, v := range parts {
+		if p.field == source.FieldTotalQueued && !p.isOfWaitingPods {
+			p.isOfWaitingPods = true
+			inQueues[p.total] += v
+		}
+	}
+	for p := range isGated {
+		showsGates[p.total] = true
+	}
+	for p, v := range parts {
+		queued, hasQueues := inQueues[p.total]
+		switch {
+		case hasQueues && isGated[p]:
+			delete(parts, p)
+		case hasQueues && !showsGates[p.total]:
+			parts[p], inQueues[p.total] = max(0, v-queued), max(0, queued-v)
+		}
+	}
 }
 
-// dropManagers removes what a manager, such as that of MultiKueue, repeats of its workers. A manager is a cluster
-// without GPUs that has a queue of the same name as a cluster with GPUs. It has no quota of its own, and keeps only the
-// queued GPUs that it has yet to pass on.
-func (t *Tracker) dropManagers(parts map[part]float64) {
+// dropMultiKueueCopies removes what a manager, such as that of MultiKueue, and its workers repeat. A manager is a
+// cluster without GPUs that has a queue of the same name as a cluster with GPUs. Its quota repeats that of its workers.
+// A workload leaves its queue for those of all workers at once, so only the longest of those counts.
+func (t *Tracker) dropMultiKueueCopies(parts map[part]float64) {
 	hasGPUs := map[string]bool{}
 	for key := range t.Hosts {
 		hasGPUs[key.Cluster] = true
@@ -87,27 +106,27 @@ func (t *Tracker) dropManagers(parts map[part]float64) {
 			hasGPUs[p.cluster] = true
 		}
 	}
-	// Workers differ in their flavors, which are among the parts of a quota.
-	anywhere := func(p part) part {
-		p.cluster = ""
-		if p.field != source.FieldTotalQueued {
-			p.field, p.name = source.FieldQuota, ""
-		}
-		return p
+	hasWorker, hasManager := map[string]bool{}, map[string]bool{} // By queue.
+	for p := range parts {
+		hasWorker[p.queue] = hasWorker[p.queue] || hasGPUs[p.cluster]
+		hasManager[p.queue] = hasManager[p.queue] || !hasGPUs[p.cluster]
 	}
-	ofWorkers := map[part]float64{}
-	for p, v := range parts {
-		if p.queue != "" && hasGPUs[p.cluster] {
-			ofWorkers[anywhere(p)] += v
-		}
+	longestFirst := func(a, b part) int {
+		return cmp.Or(cmp.Compare(parts[b], parts[a]), cmp.Compare(a.cluster, b.cluster))
 	}
-	for p, v := range parts {
-		passedOn, hasWorkers := ofWorkers[anywhere(p)]
+	managed := slices.DeleteFunc(slices.Collect(maps.Keys(parts)), func(p part) bool {
+		return p.queue == "" || !hasWorker[p.queue] || !hasManager[p.queue]
+	})
+	slices.SortFunc(managed, longestFirst)
+	isCounted := map[string]bool{} // By queue and resource.
+	for _, p := range managed {
+		isQueued := p.field == source.FieldTotalQueued
 		switch {
-		case hasGPUs[p.cluster] || !hasWorkers:
-		case p.field == source.FieldTotalQueued:
-			parts[p] = max(0, v-passedOn)
-		default:
+		case isQueued && hasGPUs[p.cluster] && isCounted[p.name]:
+			parts[p] = 0
+		case isQueued && hasGPUs[p.cluster]:
+			isCounted[p.name] = true
+		case !isQueued && !hasGPUs[p.cluster]:
 			delete(parts, p)
 		}
 	}
@@ -116,7 +135,7 @@ func (t *Tracker) dropManagers(parts map[part]float64) {
 // recordSchedulerTotals adds up the parts of each total.
 func (t *Tracker) recordSchedulerTotals(out *output.Writer) {
 	parts := t.findParts()
-	t.dropManagers(parts)
+	t.dropMultiKueueCopies(parts)
 	for p, v := range parts {
 		switch p.field {
 		case source.FieldQuota:
@@ -144,7 +163,8 @@ func (t *Tracker) countsTowardTotal(r *source.Row) bool {
 	// A phase has no node of its own. If it has the same node labels as the request, the scrape has added them.
 	waits := false
 	for _, phase := range t.step.InCluster(t.step.Pending[pod], cluster) {
-		waits = waits || (phase.Get("node") == r.Get("node") && phase.Get("exported_node") == r.Get("exported_node"))
+		hasNoNode := phase.Get("node") == r.Get("node") && phase.Get("exported_node") == r.Get("exported_node")
+		waits = waits || (phase.Value > 0 && hasNoNode)
 	}
 	if r.Field == source.FieldTotalQueued {
 		return waits

@@ -11,20 +11,17 @@ import (
 	"github.com/varvedb/varve/gpu/source"
 )
 
-// UnknownModel is the model of allocated GPUs that neither an exporter nor their scheduler describes.
+// UnknownModel is the model of allocated GPUs that neither an exporter nor their scheduler describes. They may even be
+// slices of a GPU.
 const UnknownModel = "unknown"
 
-// maxWholeGPUs is the most GPUs that a node is taken to have if no exporter shows them. A scheduler that counts more
-// counts slices.
-const maxWholeGPUs = 16
-
-// Unplaced is an amount that a scheduler has allocated on a node, and for which the GPU inventory has no GPU. Usually
+// Unplaced is an amount that a scheduler has allocated on a node, and for which no exporter shows a device. Usually
 // the node has no exporter.
 type Unplaced struct {
 	source.NodeKey
 	*Owner
 	Rack, Model string
-	GPUs        float64 // A partition counts by its share.
+	GPUs        float64 // A partition counts by its share. What GPUs carry is left out; see carry.
 
 	row   *source.Row // The request.
 	units float64     // The amount as the checks count it.
@@ -47,10 +44,20 @@ func (t *Tracker) findUnseenHosts() {
 	for key, facts := range factsOf {
 		h := &Host{NodeKey: source.NodeKey{Cluster: t.clusterOfUnseen(facts[0]), Node: key.Node}}
 		// The node has no state from the previous step, hence the empty host.
-		t.applyFacts(h, facts, &Host{})
+		t.applyFacts(h, t.step.InCluster(t.step.Nodes[key.Node], key.Cluster), facts, &Host{})
+		h.Down = h.Down || t.isDeleted(h, facts)
 		t.findJobHosts(h)
 		t.unseen[key] = h
 	}
+}
+
+// isDeleted reports whether a scheduler lists its nodes, but knows this one only from the pods that are left on it.
+func (t *Tracker) isDeleted(h *Host, facts []*source.Row) bool {
+	isOfPod := func(r *source.Row) bool { return r.Traits&source.ListsNodes == 0 && !r.Claims().Key().IsJob() }
+	if h.Listed || slices.ContainsFunc(facts, func(r *source.Row) bool { return !isOfPod(r) }) {
+		return false
+	}
+	return t.step.HasRemoved(facts[0].Scheduler, facts[0].First(t.step.Config.ClusterLabels), h.NodeKey)
 }
 
 // clusterOfUnseen is like clusterOf. If no GPU has a cluster, they are also taken to belong to a scheduler that names
@@ -62,59 +69,45 @@ func (t *Tracker) clusterOfUnseen(r *source.Row) string {
 	return t.clusterOf(r)
 }
 
-// findUnplaced sets Unplaced to what the requests lack after allocate.
-func (t *Tracker) findUnplaced() {
+// findUnplaced sets Unplaced to what the requests lack after allocate. It leaves out amounts of an unknown size, which
+// the checks then show.
+func (t *Tracker) findUnplaced(hasFailed func(*GPU) bool) {
 	t.Unplaced = nil
 	hosts := slices.AppendSeq(slices.Collect(maps.Values(t.Hosts)), maps.Values(t.unseen))
 	hosts = slices.DeleteFunc(hosts, func(h *Host) bool { return !h.mayHaveUnplaced() })
 	if len(hosts) == 0 {
 		return
 	}
-	slices.SortFunc(hosts, func(a, b *Host) int {
-		return cmp.Or(cmp.Compare(a.Cluster, b.Cluster), cmp.Compare(a.Node, b.Node))
-	})
+	slices.SortFunc(hosts, func(a, b *Host) int { return compareNodes(a.NodeKey, b.NodeKey) })
 
-	// The exporter and the scheduler may have different names for a node. Its GPUs must not be billed under both.
-	elsewhere := map[source.WorkloadKey]float64{}
 	models := map[string]bool{}
 	for _, d := range t.GPUs {
 		models[d.Model] = true
-		if isUndescribed := !d.Host.Listed && len(d.Host.requests) == 0; isUndescribed {
-			for _, l := range d.Leases {
-				elsewhere[l.Key]++
-			}
-		}
 	}
-	namesakes := map[string][]*Host{}
-	for _, h := range t.Hosts {
-		name := source.ShortName(h.Node)
-		namesakes[name] = append(namesakes[name], h)
-	}
+	others := t.findLookalikes()
 	for _, h := range hosts {
-		room := h.unseenGPUs()
+		unseen := h.unseenGPUs()
 		for _, q := range h.requests {
-			// A pod has only one node, and its request may count slices.
-			isPodElsewhere := !q.Workload.IsJob() && elsewhere[q.Workload] > 0
-			if isPodElsewhere || h.repeats(q, namesakes[source.ShortName(h.Node)]) {
+			whole, profiles := min(h.lackingGPUs(q), unseen), t.unshownProfiles(h, q)
+			if (whole == 0 && len(profiles) == 0) || !t.owes(h, q) || others.bill(h, q) {
 				continue
 			}
-			u, ok := t.unplacedOf(h, q, models, &room)
-			billed := min(u.GPUs, elsewhere[q.Workload])
-			elsewhere[q.Workload] -= billed
-			u.units -= billed
-			if u.GPUs -= billed; ok && u.GPUs > 0 {
-				t.Unplaced = append(t.Unplaced, u)
+			unseen -= whole
+			u := t.unplacedOf(h, q, models)
+			u.units = cmp.Or(whole, 1)
+			u.GPUs = source.Known(whole*t.unitOf(h, q, u.Model), 0)
+			for _, profile := range profiles {
+				u.GPUs += source.Known(t.step.ShareOf(u.Model, profile), 0)
+			}
+			if u.GPUs > 0 && u.IsNamed() {
+				t.Unplaced = append(t.Unplaced, carry(u, others.carriersOf(h), hasFailed))
 			}
 		}
 	}
 }
 
-// repeats reports whether a request on a node without GPUs is about one of the nodes of that name in other clusters.
-// Its scheduler is then scraped under two cluster labels, or its label has changed and the old facts have yet to lapse.
-func (h *Host) repeats(q Request, namesakes []*Host) bool {
-	return len(h.GPUs) == 0 && slices.ContainsFunc(namesakes, func(other *Host) bool {
-		return other.Cluster != h.Cluster && (q.row.IsLastKnown || other.hasLease(q.Workload))
-	})
+func compareNodes(a, b source.NodeKey) int {
+	return cmp.Or(cmp.Compare(a.Cluster, b.Cluster), cmp.Compare(a.Node, b.Node))
 }
 
 func (h *Host) mayHaveUnplaced() bool {
@@ -126,89 +119,80 @@ func (h *Host) mayHaveUnplaced() bool {
 
 // unseenGPUs returns how many of the GPUs that the scheduler may allocate on a node are not in the GPU inventory.
 func (h *Host) unseenGPUs() float64 {
-	if len(h.GPUs) == 0 {
+	switch {
+	case len(h.GPUs) == 0:
 		return math.Inf(1)
-	}
-	isPod := func(q Request) bool { return !q.Workload.IsJob() }
-	surplus := source.Known(h.capacity, 0) - float64(len(h.GPUs))
-	if surplus <= 0 || h.isPartitioned() || (h.IsSliced && slices.ContainsFunc(h.requests, isPod)) {
+	case !h.countsWholeGPUs():
 		return 0
 	}
-	return surplus
+	return max(0, source.Known(h.capacity, 0)-float64(len(h.GPUs)))
 }
 
-// unplacedOf returns the part of a request that no GPU carries, and takes its whole GPUs from room. It leaves out
-// amounts of an unknown size, which the checks then show.
-func (t *Tracker) unplacedOf(h *Host, q Request, models map[string]bool, room *float64) (_ Unplaced, ok bool) {
-	whole := float64(q.gpus)
+// lackingGPUs returns how many of the whole GPUs of a request it does not hold.
+func (h *Host) lackingGPUs(q Request) float64 {
+	lacking := q.gpus
 	for _, d := range h.GPUs {
-		isFor := func(o Holder) bool { return o.isFor(q) }
-		if d.IsWhole() && (d.lease(q.Workload) != nil || slices.ContainsFunc(d.Holders, isFor)) {
-			whole--
+		if d.lease(q.Workload) != nil || slices.ContainsFunc(d.Holders, q.isUsedBy) {
+			lacking--
 		}
 	}
-	whole = max(0, min(whole, *room))
-	*room -= whole
-	profiles := t.unshownProfiles(h, q)
-	isUnbilled := t.isJobHost(h.Cluster, q.row.Claims()) || t.step.IsReservation(q.Workload.Namespace)
-	if (whole == 0 && len(profiles) == 0) || isUnbilled || h.hasJustEnded(q.Workload) {
-		return Unplaced{}, false
-	}
-
-	u := Unplaced{NodeKey: h.NodeKey, Owner: t.ownerOf(&GPU{Host: h}, q.row), row: q.row}
-	product := q.row.First(q.row.Labels.Model)
-	node := t.step.NodeOfFact(q.row)
-	facts := slices.Concat(t.step.Nodes[node.Node], t.step.NodeFacts[node.Node])
-	for _, r := range t.step.InCluster(facts, node.Cluster) {
-		if r.Traits&source.ListsNodes != 0 {
-			product = cmp.Or(product, r.First(r.Labels.Model))
-			u.Rack = cmp.Or(u.Rack, t.step.Stated(r, t.step.Config.RackLabels...))
-		}
-	}
-	u.Model = modelOf(product, models)
-	if len(h.GPUs) > 0 {
-		u.Rack, u.Model = h.First().Rack, h.First().Model
-	}
-
-	u.GPUs = source.Known(whole*t.unitOf(h, q, product, u.Model), 0)
-	u.units = cmp.Or(whole, 1)
-	for _, profile := range profiles {
-		u.GPUs += source.Known(t.step.ShareOf(u.Model, profile), 0)
-	}
-	return u, u.IsNamed() && !strings.HasSuffix(product, sharedSuffix)
+	return float64(max(0, lacking))
 }
 
 // unshownProfiles returns the profiles that a workload lacks because the exporter does not show their instances. If it
-// shows them all, but others hold them, they are shared in an unknown way.
+// shows them, they are shared in an unknown way.
 func (t *Tracker) unshownProfiles(h *Host, q Request) []string {
 	lacking, _ := t.lackingProfiles(h, q)
-	if len(lacking) == 0 || h.Reporting < len(h.GPUs) {
+	if len(lacking) == 0 || h.hasSharedProduct() {
+		return nil
+	}
+	if h.Reporting < len(h.GPUs) {
 		return lacking
 	}
-	shown := t.instances(h)
+	shown := t.instances(h.GPUs)
 	return slices.DeleteFunc(lacking, func(profile string) bool {
 		return slices.ContainsFunc(shown, func(i instance) bool { return i.satisfies(profile) })
 	})
 }
 
-// sharedSuffix ends the product of a node whose GPUs NVIDIA's device plugin offers in time slices.
-const sharedSuffix = "-SHARED"
+// owes reports whether the workload of a request pays for it.
+func (t *Tracker) owes(h *Host, q Request) bool {
+	isForOthers := t.isJobHost(h.Cluster, q.row.Claims()) || t.step.IsReservation(q.Workload.Namespace)
+	return !isForOthers && !h.hasJustEnded(q.Workload)
+}
+
+// unplacedOf describes a request, but leaves its amount to the caller. models are those of the GPU inventory.
+func (t *Tracker) unplacedOf(h *Host, q Request, models map[string]bool) Unplaced {
+	u := Unplaced{NodeKey: h.NodeKey, Owner: t.ownerOf(&GPU{Host: h}, q.row), row: q.row}
+	if len(h.GPUs) > 0 {
+		u.Rack, u.Model = h.First().Rack, h.First().Model
+		return u
+	}
+	u.Model = modelOf(cmp.Or(q.row.First(q.row.Labels.Model), h.product), models)
+	for _, r := range h.listings {
+		u.Rack = cmp.Or(u.Rack, t.step.Stated(r, t.step.Config.RackLabels...))
+	}
+	return u
+}
 
 // unitOf returns the fraction of a GPU that the scheduler calls a GPU in a request, or NaN if that is unknown.
-func (t *Tracker) unitOf(h *Host, q Request, product, model string) float64 {
+func (t *Tracker) unitOf(h *Host, q Request, model string) float64 {
 	// A pod that also asks for a GPU's memory or cores, as under HAMi, has only a part of it.
 	asksForPart := func(r *source.Row) bool { return r.Field != source.FieldRequest }
 	isPart := !q.Workload.IsJob() && slices.ContainsFunc(t.step.On(t.step.Demands, h.NodeKey, q.Workload), asksForPart)
-	switch profile := profileIn(product); {
-	case isPart || strings.HasSuffix(q.row.First(q.row.Labels.Resource), "shared"):
+	// NVIDIA's device plugin marks time slices in the name of either the resource or the product.
+	if isPart || strings.HasSuffix(q.row.First(q.row.Labels.Resource), "shared") || h.hasSharedProduct() {
 		return math.NaN()
-	case profile != anyProfile && len(q.profiles) == 0:
-		return t.step.ShareOf(model, profile)
-	case h.capacity > maxWholeGPUs || q.gpus > maxWholeGPUs:
-		return math.NaN()
+	}
+	for _, r := range h.listings {
+		if compute, _, ok := strings.Cut(r.First(r.Labels.Profile), "_"); ok { // AMD's partitions, such as cpx_nps4.
+			return t.step.ShareOf(model, compute)
+		}
 	}
 	return 1
 }
+
+func (h *Host) hasSharedProduct() bool { return strings.HasSuffix(h.product, "-SHARED") }
 
 // productAffixes matches what a scheduler adds to the name of a model: Slurm's resource, and a MIG profile.
 var productAffixes = regexp.MustCompile(`^gpu(:|$)|(-MIG)?[-_]?\dg\.\d+gb.*`)

@@ -18,7 +18,8 @@ func TestUnknownModelDoesNotBlockClosing(t *testing.T) {
 		total      string
 	}{
 		{name: "no price", price: billing.Price{Model: "H100", PerHour: 100}, needsForce: true, total: "200.00"},
-		{name: "a price for any GPU", price: billing.Price{PerHour: 100}, total: "600.00"},
+		{name: "a price for any GPU", price: billing.Price{PerHour: 100}, needsForce: true, total: "200.00"},
+		{name: "a price of its own", price: billing.Price{Model: "unknown", PerHour: 100}, total: "600.00"},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			s := newStore(t)
@@ -28,10 +29,12 @@ func TestUnknownModelDoesNotBlockClosing(t *testing.T) {
 			s.expose(all, 2,
 				`kube_pod_container_resource_requests{node="n2", resource="nvidia_com_gpu", namespace="ml", pod="b"}`)
 			s.expose(all, 1, `kube_node_info{node="n1"}`)
+			s.expose(all, 1, `kube_node_info{node="n2"}`)
 			s.expose(all, 1, `kube_pod_status_phase{phase="Running", namespace="ml", pod="a"}`)
 			s.record(all.Start, all.End, testStep)
 
-			h := s.handler(Settings{Currency: "EUR", Prices: billing.Prices{c.price}}, monday.AddDate(0, 0, 7))
+			prices := billing.Prices{c.price, {Model: "H100", PerHour: 100}}
+			h := s.handler(Settings{Currency: "EUR", Prices: prices}, monday.AddDate(0, 0, 7))
 			h.opts.Reload = func() error { return nil }
 			post := poster(t, h)
 			path := ClosePath + "?month=2026-03"

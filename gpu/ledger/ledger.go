@@ -91,6 +91,7 @@ type entry struct {
 	state string
 	owner *allocation.Owner // Nil if no workload holds this part.
 	share float64
+	model string // If set, it replaces the GPU's model.
 
 	failure    string // The ID of the failure to which the time is lost, if any.
 	failedNode string // Its node, if the time is blocked or unavailable.
@@ -138,6 +139,7 @@ func Run(held *allocation.Tracker, tasks *activity.Tracker, failures *failure.Tr
 		} else {
 			l.addMissing(d, impact)
 		}
+		l.addCarried(d)
 		l.bookAll(d)
 		l.recordBusyClock(d)
 		usage.add(d, l.entries)
@@ -154,14 +156,33 @@ func Run(held *allocation.Tracker, tasks *activity.Tracker, failures *failure.Tr
 // bookUnplaced records time that a team pays for, although no GPU of the GPU inventory has it. Its series lack the
 // labels of a GPU.
 func (l *ledger) bookUnplaced(u allocation.Unplaced) {
-	if l.failures.IsBlocked(u.Job()) {
+	seconds := l.secondsOf(u.GPUs)
+	if seconds == 0 || l.failures.IsBlocked(u.Job()) {
 		return
 	}
-	seconds := l.secondsOf(u.GPUs)
 	l.labels = append(l.labels[:0], "cluster", u.Cluster, "rack", u.Rack, "node", u.Node, "model", u.Model,
 		"state", Busy, "ownership", Unobserved)
 	l.out.AddTotal(GPUSeconds, seconds, u.AppendWorkloadLabels(l.labels)...)
 	l.holdings.add(u.NodeKey, u.Model, entry{state: Busy, owner: u.Owner}, seconds)
+}
+
+// addCarried books the unplaced amounts that a GPU carries as bookUnplaced would, in place of time without an owner.
+func (l *ledger) addCarried(d *allocation.GPU) {
+	for _, u := range d.Carried {
+		if l.failures.IsBlocked(u.Job()) {
+			continue
+		}
+		rest := u.GPUs
+		for i := range l.entries {
+			if e := &l.entries[i]; e.owner == nil || !e.owner.IsNamed() {
+				taken := min(rest, e.share)
+				e.share -= taken
+				rest -= taken
+			}
+		}
+		carried := entry{state: Busy, owner: u.Owner, share: u.GPUs, model: u.Model, unmeasured: true}
+		l.entries = slices.Insert(l.entries, 0, carried)
+	}
 }
 
 // secondsOf returns the GPU-seconds that an amount of GPUs has in the step, in whole quanta.
@@ -354,11 +375,12 @@ func (l *ledger) book(d *allocation.GPU, e entry, seconds, joules float64) {
 		// No workload has been named for this GPU or its scrape job, so time that looks free may be allocated.
 		ownership = "unknown"
 	}
-	l.labels = append(l.labels[:0], "model", d.Model, "state", e.state, "ownership", ownership,
+	model := cmp.Or(e.model, d.Model)
+	l.labels = append(l.labels[:0], "model", model, "state", e.state, "ownership", ownership,
 		"failed_node", e.failedNode, "failure", e.failure)
 	if e.owner != nil && e.owner.IsNamed() {
 		l.labels = e.owner.AppendWorkloadLabels(l.labels)
-		if h := l.holdings.add(d.Host.NodeKey, d.Model, e, seconds); e.state == Busy || e.state == Unknown {
+		if h := l.holdings.add(d.Host.NodeKey, model, e, seconds); e.state == Busy || e.state == Unknown {
 			h.Clocks.add(d)
 		}
 	} else if l.needsOwner(d, e) {
@@ -381,7 +403,7 @@ func (l *ledger) needsOwner(d *allocation.GPU, e entry) bool {
 // recordBusyClock records the clock once for each workload that is busy on a GPU, which spares the rules three joins.
 func (l *ledger) recordBusyClock(d *allocation.GPU) {
 	for _, e := range l.entries {
-		if e.state == Busy && e.share > 0 && e.peers().Name != "" {
+		if e.state == Busy && e.share > 0 && e.peers().Name != "" && e.model == "" {
 			l.labels = e.owner.AppendWorkloadLabels(append(l.labels[:0], "model", d.Model))
 			l.out.AddMax(metricBusyClock, d.Reading(source.FieldClock), l.labels...)
 		}

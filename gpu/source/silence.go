@@ -31,7 +31,8 @@ func (s *Step) RulesOut(node NodeKey, pod WorkloadKey) bool {
 		}
 		return m.feed.listsNodes && m.feed.runsPods
 	}
-	return slices.ContainsFunc(s.mentions[node], listsAll) && len(s.On(s.Pending, node, pod)) == 0
+	waits := func(r *Row) bool { return r.Value > 0 }
+	return slices.ContainsFunc(s.mentions[node], listsAll) && !slices.ContainsFunc(s.On(s.Pending, node, pod), waits)
 }
 
 // description is the last row that has described a namespace, or a workload that has requested GPUs.

@@ -11,7 +11,7 @@ labels:
   queue: [cluster_queue]
   replica: [label_leaderworkerset_sigs_k8s_io_group_index]
   resource: [resource, device, exported_container, container]
-  profile: [resource, device]
+  profile: [resource, device, label_amd_com_compute_memory_partition]
   claim: [resourceclaim]
   consumer: [consumer_name]
   pool: [pool]
@@ -30,7 +30,7 @@ fields:
     - {metric: 'kube_pod_owner{owner_kind=~"<none>|"}', kind: Pod}
   namespace_info: [{metric: kube_namespace_labels}]
   workload_pending: [{metric: 'kube_pod_status_phase{phase="Pending"}'}]
-  workload_gated: [{metric: 'kube_pod_status_reason{reason="SchedulingGated"}'}]
+  workload_gated: [{metric: 'kube_pod_status_reason{reason="SchedulingGated"}', if: '>= 0'}]
   workload_running: [{metric: 'kube_pod_status_phase{phase="Running"}'}]
   workload_ended: [{metric: 'kube_pod_status_phase{phase=~"Succeeded|Failed"}'}]
   workload_submit_timestamp_seconds: [{metric: kube_pod_created}]

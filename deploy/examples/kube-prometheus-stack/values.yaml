@@ -40,7 +40,7 @@ prometheus:
 # an exporter has no model. If you restrict the metrics, keep those that "varve gpu metrics" lists.
 kube-state-metrics:
   metricLabelsAllowlist:
-    - nodes=[rack,nvidia.com/gpu.product,amd.com/gpu.product-name]
+    - nodes=[rack,nvidia.com/gpu.product,amd.com/gpu.product-name,amd.com/compute-memory-partition]
     - namespaces=[team]
     - "pods=[team,user,varve-ignore-stalls,jobset.sigs.k8s.io/jobset-name,\
       leaderworkerset.sigs.k8s.io/name,leaderworkerset.sigs.k8s.io/group-index]"

@@ -13,6 +13,7 @@ import (
 
 	"github.com/prometheus/common/model"
 
+	"github.com/varvedb/varve/gpu/allocation"
 	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/cliutil"
@@ -168,7 +169,10 @@ func (p Price) covers(of Product) bool {
 	if p.Cluster != "" && p.Cluster != of.cluster {
 		return false
 	}
-	if p.Model == "" || p.Model == of.model {
+	if p.Model == "" { // What has no known model may be a mere slice of a GPU.
+		return of.model != allocation.UnknownModel
+	}
+	if p.Model == of.model {
 		return true
 	}
 	return p.Abbreviated && strings.Contains(tally.Words(of.model), tally.Words(p.Model))

@@ -7,8 +7,8 @@ import (
 	"github.com/varvedb/varve/gpu/allocation"
 )
 
-// A scheduler may allocate GPUs whose model nothing names. If no price covers that time, it is listed at no cost, so
-// that it neither blanks the costs of the known models, nor keeps a month from being closed for good.
+// A scheduler may allocate GPUs whose model nothing names. Unless a price is for just that case, the time is listed at
+// no cost, so that it neither blanks the costs of the known models, nor keeps a month from being closed for good.
 
 // isWaived reports whether a product is such time.
 func (bk *Book) isWaived(of Product, at time.Time) bool {
