@@ -53,7 +53,7 @@ func TestSpinningWithHeldReadings(t *testing.T) {
 		}
 	}
 	o := gputest.Replay(t, defaultSpec(t, time.Minute), db, minute(0), minute(40))
-	assert.Equal(t, "10-40", o.Spans(ledger.GPUSeconds+`{state="stalled"}`))
+	assert.Equal(t, "0-40", o.Spans(ledger.GPUSeconds+`{state="stalled"}`))
 }
 
 // Nodes 039a and 6a5e started work together. The GPUs of the first spun once the second had fallen off the bus.

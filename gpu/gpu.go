@@ -20,6 +20,8 @@
 //	ledger      Which state is each GPU in, and who pays?
 //	run         When do runs start and end, and how much of their time is progress?
 //
+// What the stages learn about earlier steps goes through package finding.
+//
 // The model checkpoint is the state of the stages after a step, which is stored as series. The GPU inventory is the set
 // of GPUs that are expected to report. In this package, "checkpoint" and "inventory" mean nothing else.
 package gpu

@@ -8,6 +8,7 @@ import (
 	"github.com/varvedb/varve/gpu/activity"
 	"github.com/varvedb/varve/gpu/allocation"
 	"github.com/varvedb/varve/gpu/failure"
+	"github.com/varvedb/varve/gpu/finding"
 	"github.com/varvedb/varve/gpu/inventory"
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/gpu/output"
@@ -44,6 +45,13 @@ type pipeline struct {
 	activity   *activity.Tracker
 	failures   *failure.Tracker
 	runs       *run.Tracker
+	findings   *finding.Log
+
+	onlyFinds bool // The stages after the last one that makes findings do not run.
+
+	// The first step that the pipeline has recorded, and the findings that it has applied; see Recorder.OutdatedSince.
+	first       int64
+	firstStamps map[string]finding.Stamp
 
 	settings float64        // See Spec.
 	digests  output.Digests // The digests of the last checkpoint.
@@ -51,11 +59,13 @@ type pipeline struct {
 
 func newPipeline(spec *Spec) *pipeline {
 	step := source.NewStep(spec.cfg, spec.readers)
+	findings := finding.NewLog(step)
 	p := &pipeline{
 		step: step, inventory: inventory.New(step), allocation: allocation.New(step), signals: signal.New(step),
-		progress: progress.New(step), failures: failure.New(step), runs: run.New(step), settings: spec.settings,
+		progress: progress.New(step), failures: failure.New(step, findings), runs: run.New(step), findings: findings,
+		settings: spec.settings,
 	}
-	p.activity = activity.New(step, p.progress)
+	p.activity = activity.New(step, p.progress, findings)
 	return p
 }
 
@@ -85,6 +95,7 @@ func (p *pipeline) runStep(at int64, in *source.Input, decided decisions, out *o
 
 	// The step at which the inventory becomes empty is recorded too, so that a restore finds it empty.
 	out.Time = at
+	p.findings.Advance()
 	p.applyNames()
 	p.inventory.Prune(decided.actions, p.failures.AwaitsRepair)
 	p.inventory.Record(out)
@@ -98,11 +109,18 @@ func (p *pipeline) runStep(at int64, in *source.Input, decided decisions, out *o
 		Departed: p.inventory.Departed, Allocation: p.allocation, Activity: p.activity, Signals: p.signals.Faults,
 		Verdicts: decided.verdicts,
 	}, out)
+	p.activity.FindHangs(p.allocation.GPUs, p.failures.IsBlocked, out)
+	if p.onlyFinds {
+		return
+	}
 	holdings := ledger.Run(p.allocation, p.activity, p.failures, out)
 	p.runs.Run(run.Input{Holdings: holdings, Hosts: p.allocation.Hosts, Progress: p.progress, Failures: p.failures}, out)
 
 	for _, r := range p.step.FailedReads {
 		out.AddTotal(signal.MetricFailedReads, 1, "source", r.Name, "error", r.Get("error"))
+	}
+	if stamps := p.findings.Record(out); p.first == 0 {
+		p.first, p.firstStamps = at, stamps
 	}
 	for id, heard := range p.step.Silences {
 		out.SaveOfFleet(recordSilence, source.Seconds(heard), "id", id)

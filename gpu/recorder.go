@@ -12,6 +12,7 @@ import (
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
 
+	"github.com/varvedb/varve/gpu/finding"
 	"github.com/varvedb/varve/gpu/inventory"
 	"github.com/varvedb/varve/gpu/output"
 	"github.com/varvedb/varve/gpu/source"
@@ -32,7 +33,9 @@ type Options struct {
 	MaxBytes int64
 	// Concurrency is how many queries of a step may run at once, if it is above 1.
 	Concurrency int
-	Logger      *slog.Logger
+	// Horizon is the last time whose samples can be read for findings about earlier steps. If it is 0, none are applied.
+	Horizon int64
+	Logger  *slog.Logger
 }
 
 // Recorder computes a tenant's model. It does the I/O around the pipeline: it restores a checkpoint, scans the
@@ -41,6 +44,10 @@ type Recorder struct {
 	spec *Spec
 	opts Options
 	out  *output.Writer
+
+	scout     *scout            // Nil without Options.Horizon.
+	onlyFinds bool              // The recorder is a scout's.
+	made      []finding.Finding // See TakeFindings.
 
 	// These are nil until a checkpoint has been restored.
 	pipeline *pipeline
@@ -52,7 +59,11 @@ type Recorder struct {
 // NewRecorder returns a recorder that continues from the last checkpoint before its first step.
 func NewRecorder(spec *Spec, opts Options) *Recorder {
 	opts.Logger = cmp.Or(opts.Logger, slog.New(slog.DiscardHandler))
-	return &Recorder{spec: spec, opts: opts, out: output.New()}
+	r := &Recorder{spec: spec, opts: opts, out: output.New()}
+	if opts.Horizon != 0 {
+		r.scout = newScout(spec, opts)
+	}
+	return r
 }
 
 // Update applies a changed model from the next step on.
@@ -71,6 +82,11 @@ func (r *Recorder) Record(
 	if r.pipeline == nil || r.pipeline.step.Time == 0 { // Look again if no step was found: one may have been stored since.
 		if err := r.restoreLast(ctx, query, steps.Start-1); err != nil {
 			return false, fmt.Errorf("restore the model checkpoint: %w", err)
+		}
+	}
+	if r.scout != nil {
+		if err := r.scout.pass(ctx, query, steps, r.opts.Horizon); err != nil {
+			return false, err
 		}
 	}
 	active, err := r.advance(ctx, query, steps)
@@ -130,7 +146,13 @@ func (r *Recorder) advance(ctx context.Context, query rules.QueryFunc, steps rul
 	if r.scanner.IsFlooded() && steps.Len() > 1 {
 		return false, errTooManySteps
 	}
+	if r.scout != nil {
+		p.findings.Expect(r.scout.TakeFindings())
+	}
 	p.run(in, decided, r.out)
+	if made := p.findings.Take(); r.scout == nil { // Otherwise, they have been applied.
+		r.made = append(r.made, made...)
+	}
 	active = r.out.Time >= steps.Start // The pipeline advances the output's time only at the steps that it records.
 	return active, nil
 }
@@ -253,6 +275,7 @@ func (r *Recorder) restore(ctx context.Context, query rules.QueryFunc, step int6
 	scanner := source.NewScanner(r.spec.cfg, r.spec.readers, r.opts.MaxBytes)
 	scanner.Concurrency = r.opts.Concurrency
 	p := newPipeline(r.spec)
+	p.onlyFinds = r.onlyFinds
 	p.load(c)
 	if !p.isEmpty() {
 		if len(c.digests) == 0 {

@@ -31,6 +31,7 @@ type Spec struct {
 	settings float64 // Identifies what determines the recorded series, apart from samples. Each step records it.
 
 	verdicts []failure.Verdict
+	horizon  int64 // See WithHorizon.
 }
 
 // sourceSeparator joins a tenant's source files into one YAML stream.
@@ -139,6 +140,13 @@ func (s *Spec) WithVerdicts(verdicts []failure.Verdict) *Spec {
 	return &clone
 }
 
+// WithHorizon returns a copy of s whose replays also apply what the steps after their range have found, up to a time.
+func (s *Spec) WithHorizon(t int64) *Spec {
+	clone := *s
+	clone.horizon = t
+	return &clone
+}
+
 // Recording returns a copy of s without alerts.
 func (s *Spec) Recording() *Spec {
 	clone := *s
@@ -148,7 +156,7 @@ func (s *Spec) Recording() *Spec {
 
 // AddTo makes a replay compute the model and its group, starting from the stored checkpoint before its time range.
 func (s *Spec) AddTo(replay *rules.Replay) *Recorder {
-	r := NewRecorder(s, Options{MaxBytes: replay.MaxBytes})
+	r := NewRecorder(s, Options{MaxBytes: replay.MaxBytes, Horizon: max(s.horizon, replay.MaxTime)})
 	next := func(ctx context.Context, query rules.QueryFunc, steps rules.Steps) (m promql.Matrix, _ bool, _ error) {
 		active, err := r.Record(ctx, query, steps, appendTo(&m))
 		return rules.Concat(m, nil), active, err // Record may write a series in several parts.

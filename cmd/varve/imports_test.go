@@ -25,8 +25,8 @@ var layerings = []string{
 	"querier/internal/queriertest > querier/api > querier > querier/cache querier/exec querier/reader querier/quorum > " +
 		"querier/merge querier/rangefn querier/split > querier/steps > querier/plan querier/stream querier/vector > " +
 		"querier/internal",
-	"gpu/capacity > gpu > gpu/run > gpu/ledger gpu/verdict > gpu/failure > gpu/activity > gpu/progress > gpu/signal > " +
-		"gpu/allocation > gpu/inventory > gpu/output > gpu/source",
+	"gpu/capacity > gpu > gpu/run > gpu/ledger gpu/verdict > gpu/failure > gpu/activity > gpu/progress gpu/finding > " +
+		"gpu/signal > gpu/allocation > gpu/inventory > gpu/output > gpu/source",
 	"gpu/capacity > gpu/capacity/runs gpu/capacity/spending gpu/capacity/purchase > " +
 		"gpu/capacity/billing gpu/capacity/trend > gpu/capacity/org > gpu/capacity/tally",
 	"admin/exporter > admin/backup admin/importer admin/inventory",

@@ -165,6 +165,28 @@ func (s *simulation) requireCauses(month string, want map[string]float64) {
 	}
 }
 
+// A GPU's last sample is four minutes before the end of a month. Only samples of the next month show that it has
+// vanished, and they arrive after the closing.
+func TestFindingCorrectsAClosedMonth(t *testing.T) {
+	t.Parallel()
+	start := time.Date(simulationStart.Year(), simulationStart.Month()-2, 1, 0, 0, 0, 0, time.UTC)
+	month := func(n int) string { return start.AddDate(0, n, 0).Format("2006-01") }
+	minute := func(n int) time.Time { return start.Add(time.Duration(n) * time.Minute) }
+	prices := writeConfig(t, "- {from: 2000-01-01, price: 60}") // One for each minute.
+	s := newSimulation(t, 0, append(slices.Clip(gpuModelFlags), "--capacity.prices-file="+prices)...)
+	const unowned = `DCGM_FI_DEV_GPU_UTIL{UUID="eastb",gpu="b",Hostname="n",cluster="east",zero="1"}`
+	s.importSeries(trainingGPU("east", "a", minute(-59), minute(-3)), pastSeries{unowned, minute(-59), minute(-3)})
+	s.settle()
+	_, err := s.client("billing", "close", month(-1), "--force")
+	require.NoError(t, err)
+	s.requireBill(month(-1), map[string]float64{"a": 60})
+
+	s.importSeries(pastSeries{unowned, minute(1), minute(20)})
+	s.settle()
+	s.requireBill(month(-1), map[string]float64{"a": 60})
+	s.requireCauses(month(0), map[string]float64{"a: late samples": -4})
+}
+
 func TestCorrectionsNameTheirCauses(t *testing.T) {
 	t.Parallel()
 	start := time.Date(simulationStart.Year(), simulationStart.Month()-3, 10, 0, 0, 0, 0, time.UTC)

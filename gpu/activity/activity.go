@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/gpu/allocation"
+	"github.com/varvedb/varve/gpu/finding"
 	"github.com/varvedb/varve/gpu/inventory"
 	"github.com/varvedb/varve/gpu/output"
 	"github.com/varvedb/varve/gpu/progress"
@@ -17,14 +18,16 @@ import (
 const (
 	metricActivity  = source.ModelPrefix + "activity_timestamp_seconds"
 	metricIdlePower = source.ModelPrefix + "model_idle_power_watts"
+	metricHang      = source.ReservedPrefix + "workload_hang_timestamp_seconds"
 )
 
 // Metrics returns the names of the series that this stage computes.
-func Metrics() []string { return []string{metricActivity, metricIdlePower} }
+func Metrics() []string { return []string{metricActivity, metricIdlePower, metricHang} }
 
 // Kinds of records in the model checkpoint.
 const (
 	recordWorked    = "worked"     // Of a task that is not working: when it last did.
+	recordHang      = "hang"       // Of a task: since when it hangs.
 	recordIdlePower = "idle_power" // Of a model, in watts.
 )
 
@@ -57,15 +60,22 @@ func (k Task) LooksHung() bool { return k.State == Suspect || k.State == Spinnin
 type Tracker struct {
 	step      *source.Step
 	progress  *progress.Tracker
+	findings  *finding.Log
 	tasks     map[*allocation.GPU][]Task
-	working   map[allocation.Job]bool
+	hangs     map[taskKey]hang
 	suspects  map[string]suspicion // By GPU.
 	idlePower map[string]float64   // By model, in watts.
+
+	// These are valid for one step.
+	working   map[allocation.Job]bool
+	jobWorked map[allocation.Job]int64 // The last step at which any of a job's stopped tasks worked.
 }
 
 // New returns the state before the first step.
-func New(step *source.Step, p *progress.Tracker) *Tracker {
-	return &Tracker{step: step, progress: p, tasks: map[*allocation.GPU][]Task{}, idlePower: map[string]float64{}}
+func New(step *source.Step, p *progress.Tracker, findings *finding.Log) *Tracker {
+	return &Tracker{
+		step: step, progress: p, findings: findings, tasks: map[*allocation.GPU][]Task{}, idlePower: map[string]float64{},
+	}
 }
 
 // TasksOf returns the tasks of a GPU.
@@ -76,12 +86,18 @@ func (t *Tracker) Works(j allocation.Job) bool {
 	return t.working[j] || t.progress.Of(j.Workload()).Advanced()
 }
 
-// IsStalled reports whether a busy GPU hangs. What the job reports about its own progress takes precedence. Otherwise,
-// the GPU hangs if it spins while no other GPU of the job works.
-func (t *Tracker) IsStalled(d *allocation.GPU, j allocation.Job) bool {
-	spins := func(k Task) bool { return k.State == Spinning && k.Job == j }
-	looksHung := slices.ContainsFunc(t.tasks[d], spins) && !t.working[j]
-	return t.progress.Hangs(j, looksHung)
+// JobWorked returns the last step at which any of the stopped tasks of a named job worked, or 0.
+func (t *Tracker) JobWorked(j allocation.Job) int64 { return t.jobWorked[j] }
+
+// StoppedSince returns the time from which a task has not worked, or the current step if that is unknown.
+func (t *Tracker) StoppedSince(d *allocation.GPU, k Task) int64 {
+	switch {
+	case k.Worked != 0:
+		return k.Worked + 1
+	case k.LooksHung():
+		return t.suspects[d.ID].since
+	}
+	return t.step.Time
 }
 
 // LooksHung reports whether a GPU looks hung, however briefly, while no other GPU of its job works.
@@ -94,6 +110,11 @@ func (t *Tracker) LooksHung(d *allocation.GPU, j allocation.Job) bool {
 // to out. Observe must have been called for the step.
 func (t *Tracker) Run(gpus []*allocation.GPU, out *output.Writer) {
 	t.updateIdlePower(gpus, out)
+	t.updateTasks(gpus, out)
+}
+
+func (t *Tracker) updateTasks(gpus []*allocation.GPU, out *output.Writer) {
+	t.jobWorked = map[allocation.Job]int64{}
 	t.working = make(map[allocation.Job]bool, len(t.working))
 	maps.DeleteFunc(t.tasks, func(d *allocation.GPU, _ []Task) bool { return d.Removed })
 	var current []Task
@@ -104,8 +125,13 @@ func (t *Tracker) Run(gpus []*allocation.GPU, out *output.Writer) {
 			current[i].Worked = t.lastWorked(d, k, previous)
 			if k.State != Working {
 				current[i].record(out, d)
-			} else if k.Job.Name != "" { // Nothing says that GPUs without a known workload work together.
+			}
+			switch {
+			case k.Job.Name == "": // Nothing says that GPUs without a known workload work together.
+			case k.State == Working:
 				t.working[k.Job] = true
+			case k.State != Unseen:
+				t.jobWorked[k.Job] = max(t.jobWorked[k.Job], current[i].Worked)
 			}
 		}
 		t.tasks[d] = append(previous[:0], current...)
@@ -148,9 +174,11 @@ func (t *Tracker) appendTasks(tasks []Task, d *allocation.GPU) []Task {
 func (t *Tracker) busyState(d *allocation.GPU) State {
 	samples := t.suspects[d.ID]
 	switch {
-	case samples.last().time != d.SampleTime || d.Power >= t.spinPower(d):
+	case samples.last().time != d.SampleTime:
 		return Working
-	case samples.spinning():
+	case d.Power >= t.spinPower(d), samples.hasUsedMore(t.spinPower(d)), d.MediaActivity() >= inventory.BusyThreshold:
+		return Working
+	case samples.isSteadyFor(spinWindow):
 		return Spinning
 	}
 	return Suspect
@@ -223,5 +251,7 @@ func (t *Tracker) Restore(gpus []*allocation.GPU, records output.Records, discar
 	for _, d := range gpus {
 		t.tasks[d] = saved[d.ID]
 	}
-	t.Run(gpus, discard) // The tasks that are working have no record.
+	t.updateIdlePower(gpus, discard)
+	t.updateTasks(gpus, discard) // The tasks that are working have no record.
+	t.hangs = hangsIn(records[recordHang])
 }

@@ -12,14 +12,19 @@ import (
 
 // A rank (one process of a distributed job) that waits in a collective operation, such as an NCCL all-reduce, keeps a
 // kernel running, so its GPU is fully utilized. It is spinning if it also leaves its memory alone and draws little,
-// constant power. The limits were chosen on data of A100s.
+// steady power. The limits were chosen on data of A100s and H100s.
 const (
-	spinWindow       = 10 * time.Minute
-	minSpinSamples   = 3
-	minSpinUtilized  = 0.95
-	maxSpinPowerSpan = 0.05 // Relative to the mean.
-	// maxSpinPause allows for a watchdog that restarts a hung job, which then hangs again.
-	maxSpinPause = 5 * time.Minute
+	// spinWindow is the span of ten samples a minute apart, less some jitter. So a hang is certain just before PyTorch's
+	// timeout of ten minutes ends it.
+	spinWindow = 9*time.Minute - 10*time.Second
+	// minTimeout is the span that suffices if the process then ends. Its first sample may still show some work.
+	minTimeout = spinWindow - 2*time.Minute
+	// minRepeatedTimeout takes the place of that for a process that hangs without any work, as under a watchdog.
+	minRepeatedTimeout = spinWindow - 5*time.Minute
+	minSpinSamples     = 3
+	minSpinUtilized    = 0.95
+	maxSpinSMActivity  = 1.0 / 3 // A collective occupies up to 32 of an A100's 108 multiprocessors.
+	maxSpinPowerSpan   = 0.15    // Relative to the mean. The power falls by a tenth as a GPU cools.
 
 	// maxSampleAge is how much older than its scrape a reading may be. It is dcgm-exporter's default collection interval.
 	maxSampleAge = 30 * time.Second
@@ -59,14 +64,17 @@ type powerSample struct {
 	power, energy float64
 }
 
-// suspicion is the run of samples in which a GPU has looked hung since it last worked.
-type suspicion []powerSample
+// suspicion is the run of samples in which a GPU has looked hung without a break.
+type suspicion struct {
+	since  int64         // The time of the first sample.
+	recent []powerSample // Only enough to cover spinWindow.
+}
 
 func (run suspicion) last() powerSample {
-	if len(run) == 0 {
+	if len(run.recent) == 0 {
 		return powerSample{}
 	}
-	return run[len(run)-1]
+	return run.recent[len(run.recent)-1]
 }
 
 // Observe notes the samples of a step that look hung. Model checkpoints do not hold these samples.
@@ -78,58 +86,64 @@ func (t *Tracker) Observe(devices []*inventory.Device) {
 		if len(d.Info) > 0 && d.SampleTime > run.last().time {
 			run = run.extend(d)
 		}
-		if len(run) > 0 {
+		if len(run.recent) > 0 {
 			t.suspects[d.ID] = run
 		}
 	}
 }
 
-// extend returns the run with the latest sample of a GPU, or nil if that sample does not look hung. It keeps only
-// enough to cover spinWindow. A missing reading is NaN, and so fails every comparison.
-//
-// A short idle pause does not end the suspicion. If a GPU hangs from 10:00 to 10:06 and again from 10:09, the earlier
-// samples move to 10:03 through 10:09, and their energy likewise, as if it had never paused.
+// readingsLookHung reports whether all that a GPU says about its activity fits a hang. A missing reading is NaN, and so
+// fails every comparison, unless it is optional.
+func readingsLookHung(d *inventory.Device) bool {
+	optional := func(f source.Field) float64 { return source.Known(d.Reading(f), 0) }
+	return d.Reading(source.FieldUtilization) >= minSpinUtilized &&
+		d.Reading(source.FieldMemoryActivity) <= inventory.MaxSpinActivity &&
+		optional(source.FieldTensorActivity) <= inventory.MaxSpinActivity &&
+		optional(source.FieldSMActivity) <= maxSpinSMActivity
+}
+
+// extend returns the run with the latest sample of a GPU, or an empty one if that sample does not look hung.
 func (run suspicion) extend(d *inventory.Device) suspicion {
 	s := powerSample{time: d.SampleTime, power: d.Reading(source.FieldPower), energy: d.Reading(source.FieldEnergy)}
-	looksHung := d.Reading(source.FieldUtilization) >= minSpinUtilized &&
-		d.Reading(source.FieldMemoryActivity) <= inventory.MaxSpinActivity &&
-		source.Known(d.Reading(source.FieldTensorActivity), 0) <= inventory.MaxSpinActivity
-	last := run.last()
-	switch {
-	case d.Reading(source.FieldUtilization) < inventory.BusyThreshold && s.time-last.time <= maxSpinPause.Milliseconds():
-		return run
-	case !looksHung || math.IsNaN(s.power+s.energy):
-		return nil
-	// If the sample before s (PreviousTime) is not the last suspect one, the first case has skipped a pause.
-	case last.time != 0 && last.time < d.PreviousTime: // Cut the pause out, so that s takes the place of last.
-		run = run[:len(run)-1]
-		for i := range run {
-			run[i].time += s.time - last.time
-			run[i].energy += s.energy - last.energy
-		}
+	if !readingsLookHung(d) || math.IsNaN(s.power+s.energy) {
+		return suspicion{}
 	}
-	run = append(run, s)
-	for coversWindow(run[1:]) {
-		run = run[1:]
-	}
-	return run
+	return suspicion{since: cmp.Or(run.since, s.time), recent: tail(append(run.recent, s), spinWindow)}
 }
 
-func coversWindow(s []powerSample) bool {
-	return len(s) >= minSpinSamples && s[len(s)-1].time-s[0].time >= spinWindow.Milliseconds()
+// tail returns the fewest last samples that cover a window, or else all of them.
+func tail(s []powerSample, window time.Duration) []powerSample {
+	for len(s) > 0 && covers(s[1:], window) {
+		s = s[1:]
+	}
+	return s
 }
 
-// spinning reports whether the suspect samples cover the window with constant power. The power gauge of a working job
-// also looks constant if each scrape hits the same phase of its loop, so the energy counter must agree with the gauge.
-// Whether the power is low enough is for busyState to check.
-func (run suspicion) spinning() bool {
-	if !coversWindow(run) {
+func covers(s []powerSample, window time.Duration) bool {
+	return len(s) >= minSpinSamples && s[len(s)-1].time-s[0].time >= window.Milliseconds()
+}
+
+// hasUsedMore reports whether the energy counter shows more than some watts between the last two samples.
+func (run suspicion) hasUsedMore(watts float64) bool {
+	if len(run.recent) < 2 {
 		return false
 	}
-	first, last := run[0], run[len(run)-1]
+	from, to := run.recent[len(run.recent)-2], run.last()
+	return to.energy-from.energy > watts*(source.Seconds(to.time-from.time)+maxSampleAge.Seconds())
+}
+
+// isSteadyFor reports whether the last samples cover a window with steady power. The power gauge of a working job also
+// looks steady if each scrape hits the same phase of its loop, so the energy counter must agree with the gauge.
+// Whether the power is low enough is for busyState to check.
+func (run suspicion) isSteadyFor(window time.Duration) bool {
+	samples := tail(run.recent, window)
+	if !covers(samples, window) {
+		return false
+	}
+	first, last := samples[0], run.last()
 	mean := (last.energy - first.energy) / source.Seconds(last.time-first.time)
 	low, high := first.power, first.power
-	for _, s := range run {
+	for _, s := range samples {
 		low, high = min(low, s.power), max(high, s.power)
 	}
 
@@ -145,8 +159,8 @@ func (run suspicion) spinning() bool {
 	}
 	// Adjacent samples reveal a short burst of work. The whole window, which gets the slack only once, reveals a small
 	// but steady difference.
-	for i, s := range run[1:] {
-		if !agrees(run[i], s) {
+	for i, s := range samples[1:] {
+		if !agrees(samples[i], s) {
 			return false
 		}
 	}

@@ -34,7 +34,6 @@ type evidence struct {
 	// is shown, but is never the cause of a failure.
 	standing       bool
 	toleratedSince int64 // Since when the node has been in service with the fault, or 0.
-	stoppedJob     int64 // The last step at which a job that has stopped with the fault was waiting.
 	endedJob       bool  // A job that was at work on the node has ended with the fault; see noteEndedJobs.
 	failure        *Failure
 	// If the fault is a sign of a failure that names no node, the ID of that failure; see openShared.

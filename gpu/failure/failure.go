@@ -18,6 +18,7 @@ import (
 
 	"github.com/varvedb/varve/gpu/activity"
 	"github.com/varvedb/varve/gpu/allocation"
+	"github.com/varvedb/varve/gpu/finding"
 	"github.com/varvedb/varve/gpu/inventory"
 	"github.com/varvedb/varve/gpu/output"
 	"github.com/varvedb/varve/gpu/source"
@@ -130,6 +131,7 @@ type Input struct {
 // Tracker holds the state of the stage.
 type Tracker struct {
 	step     *source.Step
+	findings *finding.Log
 	previous int64 // The step before the current one.
 	failures map[string]*Failure
 	nodes    map[source.NodeKey]*node
@@ -140,13 +142,15 @@ type Tracker struct {
 	out         *output.Writer
 	verdicts    map[verdictKey]*Verdict
 	blockedJobs map[allocation.Job]bool
+	foundBlocks map[blockKey]*Failure         // See applyFindings.
+	foundLeases map[string][]allocation.Lease // Likewise, by GPU.
 }
 
 // New returns the state before the first step.
-func New(step *source.Step) *Tracker {
+func New(step *source.Step, findings *finding.Log) *Tracker {
 	return &Tracker{
 		step: step, failures: map[string]*Failure{}, nodes: map[source.NodeKey]*node{}, blocks: map[blockKey]block{},
-		victims: map[allocation.Workload]*Failure{},
+		victims: map[allocation.Workload]*Failure{}, findings: findings,
 	}
 }
 
@@ -176,6 +180,7 @@ func (t *Tracker) Run(in Input, out *output.Writer) {
 		t.judge(n)
 	}
 	t.updateBlocks(in)
+	t.applyFindings(in)
 	maps.DeleteFunc(t.victims, func(_ allocation.Workload, f *Failure) bool {
 		return t.step.Since(f.since) > faultMemory
 	})
@@ -242,7 +247,7 @@ func (t *Tracker) recordReason(f *Failure, s source.Statement, more ...string) {
 // recordNode records the faults of a node, its outage, and the evidence and the downtime of its failures.
 func (t *Tracker) recordNode(n *node) {
 	h := n.host
-	if len(n.faults) == 0 && n.outage.since == 0 && n.withdrawal.since == 0 {
+	if len(n.faults) == 0 && n.outage.since == 0 && n.withdrawal.since == 0 && t.findings.IsEmpty() {
 		return
 	}
 	for _, e := range n.faults {
@@ -275,6 +280,7 @@ func (t *Tracker) recordNode(n *node) {
 
 func (t *Tracker) recordOutage(n *node) {
 	h, o := n.host, n.outage
+	o.failure = t.failureOfOutage(n)
 	kind := OutageUnexplained
 	reasons := slices.Concat(h.Maintenance, h.ClosedFor)
 	if v := t.verdictOf(n); v.dismisses() {
@@ -316,6 +322,7 @@ func formatInt(n int64) string { return strconv.FormatInt(n, 10) }
 // Impact says what the failures of its node mean for a GPU.
 type Impact struct {
 	Disabled  bool   // A fault of its own keeps it from being used.
+	Crashed   bool   // It has died since its last sample, even if that still counts as current.
 	Dismissed bool   // An operator says that it has not failed, whatever its faults.
 	DownFor   string // The ID of the failure for which it is disabled or missing, if any.
 	ClosedFor string // The ID of the failure for which the scheduler does not offer it, if any.
@@ -329,12 +336,18 @@ func (t *Tracker) ImpactOn(d *allocation.GPU) (impact Impact) {
 		isFatal := func(e *evidence) bool { return e.Kind == inventory.KindFatal && e.GPUID == d.ID && t.isCurrent(e) }
 		return Impact{Dismissed: true, Disabled: d.IsDisabled() && slices.ContainsFunc(n.faults, isFatal)}
 	}
-	if d.Host.IsOutOfService() {
-		impact.ClosedFor = idOf(n.outage.failure)
+	if d.Host.IsOutOfService() || (n.isUnlisted() && n.outage.failure != nil) { // An outage outlasts a gap.
+		impact.ClosedFor = idOf(t.failureOfOutage(n))
 	} else if d.Withdrawn {
 		impact.ClosedFor = idOf(n.withdrawal.failure)
 	}
-	isMissing := !d.Reporting(t.step.Time)
+	if f := t.found(downOf(d)); f != nil {
+		down, _ := t.findings.About(downOf(d))
+		return Impact{Disabled: true, Crashed: d.SampleTime < down.From, DownFor: f.ID, ClosedFor: impact.ClosedFor}
+	}
+	impact.Crashed = t.hasCrashed(n)
+	impact.Disabled = impact.Crashed
+	isMissing := impact.Crashed || !d.Reporting(t.step.Time)
 	if isMissing {
 		impact.DownFor = impact.ClosedFor
 	}
@@ -354,15 +367,17 @@ func (t *Tracker) ImpactOn(d *allocation.GPU) (impact Impact) {
 	return impact
 }
 
+// hasCrashed reports whether a node is silent because of a failure, and nothing says that it is up.
+func (t *Tracker) hasCrashed(n *node) bool {
+	return !n.host.Ready && slices.ContainsFunc(n.faults, func(e *evidence) bool {
+		return e.Kind == inventory.KindSilence && e.failure != nil && t.isCurrent(e)
+	})
+}
+
 // idOfSilence returns the ID under which a fault books the time of a silent node, or "".
 func (t *Tracker) idOfSilence(n *node, e *evidence) string {
 	if e.failure == nil && t.isUnexplainedSilence(n, e) {
-		// Silence alone is no failure, but the node may be switched off for a repair. If a job has stopped with it, the
-		// time carries the ID in advance. If the node then returns soon, no record gets that ID, and nothing has failed.
-		if f := t.ongoing(n, e); f != nil || e.stoppedJob != t.step.Time {
-			return idOf(f)
-		}
-		return n.idFor(e, e.Since)
+		return idOf(t.ongoing(n, e)) // Silence alone is no failure, but the node may be switched off for a repair.
 	}
 	if e.Kind == inventory.KindSilence || e.Kind == inventory.KindDeclared {
 		return idOf(e.failure)

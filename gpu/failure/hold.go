@@ -25,6 +25,7 @@ func (n *node) jobOf(h hold) allocation.Job {
 
 // updateHolds notes who has the GPUs of a node, unless the node is sound.
 func (t *Tracker) updateHolds(n *node) {
+	t.findReturns(n)
 	hasNewFault := slices.ContainsFunc(n.faults, func(e *evidence) bool { return !e.standing })
 	if !hasNewFault && n.host.Reporting+n.host.Omitted == len(n.host.GPUs) {
 		n.holds = nil

@@ -8,6 +8,7 @@ import (
 
 	"github.com/varvedb/varve/gpu/activity"
 	"github.com/varvedb/varve/gpu/allocation"
+	"github.com/varvedb/varve/gpu/finding"
 	"github.com/varvedb/varve/gpu/inventory"
 	"github.com/varvedb/varve/gpu/source"
 )
@@ -39,7 +40,7 @@ func (t *Tracker) BlockedBy(d *allocation.GPU, j allocation.Job) *Failure {
 	if b := t.blocks[blockKey{d.ID, j}]; b.seen == t.step.Time {
 		return b.failure
 	}
-	return nil
+	return t.foundBlocks[blockKey{d.ID, j}]
 }
 
 // IsBlocked reports whether a failure blocks any GPU of a job.
@@ -131,17 +132,13 @@ func (t *Tracker) updateBlocks(in Input) {
 	threats := t.threats()
 	t.noteEndedJobs(in, threats)
 	stopped, nodesOf := t.surveyTasks(in, threats)
-	jobWorked := map[allocation.Job]int64{}
-	for _, s := range stopped {
-		jobWorked[s.task.Job] = max(jobWorked[s.task.Job], s.task.Worked)
-	}
 
 	blockers := map[activity.Task]*Failure{} // A job may have a threat on each of its nodes, but few distinct tasks.
 	blockerOf := func(k activity.Task) *Failure {
 		if f, isKnown := blockers[k]; isKnown || len(threats[k.Job]) == 0 {
 			return f
 		}
-		isUnrelated := func(c threat) bool { return !t.hasStoppedWith(k, jobWorked[k.Job], c.evidence) }
+		isUnrelated := func(c threat) bool { return !t.hasStoppedWith(k, in.Activity.JobWorked(k.Job), c.evidence) }
 		causes := slices.DeleteFunc(slices.Clone(threats[k.Job]), isUnrelated)
 		causes = append(causes, t.elsewhereInRack(causes)...)
 		if !in.Activity.Works(k.Job) {
@@ -151,7 +148,12 @@ func (t *Tracker) updateBlocks(in Input) {
 		return blockers[k]
 	}
 	for _, s := range stopped {
+		key := blockKey{s.gpu.ID, s.task.Job}
+		_, wasWaiting := t.blocks[key]
 		t.updateBlock(s.gpu, s.task, blockerOf)
+		if f := t.blocks[key].failure; f != nil && !wasWaiting {
+			t.find(finding.OfTask(finding.Blocked, s.gpu, s.task.Job), in.Activity.StoppedSince(s.gpu, s.task), f)
+		}
 	}
 	maps.DeleteFunc(t.blocks, func(_ blockKey, b block) bool { return t.step.Since(b.seen) > faultMemory })
 }
@@ -199,6 +201,9 @@ func (t *Tracker) surveyTasks(
 				delete(t.blocks, blockKey{d.ID, k.Job})
 				continue
 			}
+			if b := t.blocks[blockKey{d.ID, k.Job}]; b.failure != nil && b.seen == t.previous && d.AwaitsSecondLook() {
+				t.blockedJobs[k.Job] = true // The gap that the end of a job leaves in a GPU's series is no recovery.
+			}
 			if len(threats[k.Job]) > 0 {
 				nodesOf[k.Job] = append(nodesOf[k.Job], t.nodes[d.Host.NodeKey])
 			}
@@ -226,7 +231,7 @@ func (t *Tracker) updateBlock(d *allocation.GPU, k activity.Task, blockerOf func
 		return
 	}
 
-	f := last.failure
+	f := cmp.Or(last.failure, t.returnedFrom(d, k))
 	if f == nil || !t.waives(f, k) {
 		f = blockerOf(k)
 	}
@@ -243,6 +248,29 @@ func (t *Tracker) updateBlock(d *allocation.GPU, k activity.Task, blockerOf func
 	t.blocks[key] = block{failure: f, seen: t.step.Time}
 	t.blockedJobs[k.Job] = true
 	f.lastOpen = t.step.Time
+}
+
+// returnedFrom returns the failure for which a task's GPU has been down until the current step, or nil. Such a task
+// has forgotten when it last worked.
+func (t *Tracker) returnedFrom(d *allocation.GPU, k activity.Task) *Failure {
+	n := t.nodes[d.Host.NodeKey]
+	for _, e := range n.faults {
+		hasJustEnded := e.GPUID == d.ID && e.disables() && e.seen == t.previous
+		if hasJustEnded && e.failure != nil && t.blockedBefore(k.Job, e.failure) {
+			return e.failure
+		}
+	}
+	return nil
+}
+
+// blockedBefore reports whether a failure has blocked any task of a job lately.
+func (t *Tracker) blockedBefore(j allocation.Job, f *Failure) bool {
+	for key, b := range t.blocks {
+		if key.job == j && b.failure == f {
+			return true
+		}
+	}
+	return false
 }
 
 // waives reports whether a task that has stopped with a failure still counts as blocked by that failure, so that its
@@ -277,9 +305,6 @@ func (t *Tracker) findBlocker(k activity.Task, causes []threat) *Failure {
 func (t *Tracker) openForJob(k activity.Task, causes []threat, nodes []*node) {
 	if slices.ContainsFunc(causes, func(c threat) bool { return t.failureBehind(c.evidence) != nil }) {
 		return
-	}
-	for _, c := range causes {
-		c.evidence.stoppedJob = t.step.Time
 	}
 	// A crash causes link errors on the job's other nodes, minutes before the scheduler notices the crash. So does a GPU
 	// that vanishes, before a second look confirms that the GPU is missing.

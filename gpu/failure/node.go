@@ -166,6 +166,9 @@ func (t *Tracker) explain(n *node, o *outage) {
 			t.open(n, best, t.startOfFailure(n, o, best))
 		}
 		o.failure = best.failure
+		if o == &n.outage {
+			t.find(outageOf(n), o.since, o.failure)
+		}
 		for _, e := range causes {
 			t.join(n, e, o.failure)
 		}
@@ -212,10 +215,6 @@ func (n *node) hasSingledOutGPUs() bool {
 	return n.host.Withdrawn > 0 && n.host.Withdrawn < len(n.host.GPUs)
 }
 
-func (n *node) idFor(e *evidence, since int64) string {
-	return newID(since, n.key.Cluster, n.key.Node, e.Reason)
-}
-
 // ongoing returns the failure of a node that a further fault is part of, or nil.
 func (t *Tracker) ongoing(n *node, e *evidence) *Failure {
 	if n.outage.failure != nil {
@@ -237,7 +236,7 @@ func (t *Tracker) ongoing(n *node, e *evidence) *Failure {
 // opens a new one.
 func (t *Tracker) open(n *node, e *evidence, since int64) {
 	// A node that dies again before its exporter is back has the same last sample, and so continues the same failure.
-	id := n.idFor(e, since)
+	id := newID(since, n.key.Cluster, n.key.Node, e.Reason)
 	f := cmp.Or(t.ongoing(n, e), t.failures[id])
 	if f == nil {
 		d := cmp.Or(n.gpuOf(e), n.host.First())
@@ -263,6 +262,7 @@ func (t *Tracker) join(n *node, e *evidence, f *Failure) {
 		return
 	}
 	e.failure = f
+	t.backdate(n, e)
 	if e.disables() {
 		t.countFailedPart(n, e, f)
 	}

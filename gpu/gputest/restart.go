@@ -14,6 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/finding"
 	"github.com/varvedb/varve/gpu/source"
 	"github.com/varvedb/varve/pkg/rules"
 )
@@ -60,7 +61,9 @@ func Filter(m promql.Matrix, keep func(promql.FPoint) bool) (kept promql.Matrix)
 // A new recorder takes over at every minute, or with -short only at eventful minutes.
 func RequireSameAfterRestarts(t *testing.T, spec *gpu.Spec, db DB, last int, name string) {
 	query := cacheInputs(db.Query, last)
-	all := Record(t, gpu.NewRecorder(spec, gpu.Options{}), query, 0, last)
+	steady := gpu.NewRecorder(spec, gpu.Options{})
+	all := Record(t, steady, query, 0, last)
+	var findings []finding.Finding
 	sort.Sort(all)
 	db.Insert(all...)
 
@@ -70,11 +73,14 @@ func RequireSameAfterRestarts(t *testing.T, spec *gpu.Spec, db DB, last int, nam
 		for testing.Short() && to < last && !isEventful[to+1] {
 			to++
 		}
-		got := Record(t, gpu.NewRecorder(spec, gpu.Options{}), query, from, to)
+		restarted := gpu.NewRecorder(spec, gpu.Options{})
+		got := Record(t, restarted, query, from, to)
+		findings = append(findings, restarted.TakeFindings()...)
 		sort.Sort(got)
 		RequireSameMatrix(t, between(all, Minute(from), Minute(to)), got, "%s: restart at minute %d", name, from)
 		from = to + 1
 	}
+	require.ElementsMatch(t, steady.TakeFindings(), findings, "%s: the findings after restarts", name)
 }
 
 // eventfulMinutes returns the minutes at which a series begins or has just ended. State that a model checkpoint lacks

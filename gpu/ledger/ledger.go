@@ -134,7 +134,7 @@ func Run(held *allocation.Tracker, tasks *activity.Tracker, failures *failure.Tr
 		out.Begin(d.Location())
 		impact := failures.ImpactOn(d)
 		l.entries = l.entries[:0]
-		if d.Reporting(out.Time) {
+		if d.Reporting(out.Time) && !impact.Crashed {
 			l.addReporting(d, impact)
 		} else {
 			l.addMissing(d, impact)
@@ -220,7 +220,7 @@ func (l *ledger) addReporting(d *allocation.GPU, impact failure.Impact) {
 			l.markStopped(d, e)
 		}
 	}
-	if isSized && (d.Host.IsOutOfService() || d.Withdrawn) {
+	if isSized && (d.Host.IsOutOfService() || d.Withdrawn || impact.ClosedFor != "") {
 		l.markUnavailable(d, impact)
 	}
 }
@@ -304,7 +304,7 @@ func (l *ledger) addMissing(d *allocation.GPU, impact failure.Impact) {
 	if d.Omitted {
 		restState = Free
 	}
-	for _, held := range d.Leases {
+	for _, held := range l.failures.LeasesOf(d) {
 		if impact.Disabled || d.Host.Down || !held.Pays() || l.failures.IsBlocked(d.JobOf(held.Owner)) {
 			continue
 		}
@@ -338,7 +338,7 @@ func (l *ledger) markUnavailable(d *allocation.GPU, impact failure.Impact) {
 
 // bookAll records the entries of a GPU.
 func (l *ledger) bookAll(d *allocation.GPU) {
-	if len(d.Leases) > 1 { // The rounding depends on the order, which a restart changes.
+	if len(l.failures.LeasesOf(d)) > 1 { // The rounding depends on the order, which a restart changes.
 		slices.SortStableFunc(l.entries, byOwner)
 	}
 	watts := l.settleEnergy(d)

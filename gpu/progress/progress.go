@@ -21,6 +21,8 @@ const (
 	minStop = 30 * time.Minute
 	// minStuck is how long a server must be stuck until it hangs, whatever its GPUs show.
 	minStuck = 10 * time.Minute
+	// rateWindow is the time over which the sources take the rate of a server's tokens.
+	rateWindow = 5 * time.Minute
 	// MaxStartup is how long a job may take to begin its work.
 	MaxStartup = time.Hour
 )
@@ -41,9 +43,10 @@ type Status struct {
 
 	Rate      float64       // Iterations per second, if there are new ones and the previous ones were seen. Or else 0.
 	Pause     time.Duration // The time since its last iteration.
-	IsLate    bool          // The pause is over twice as long as the last pause.
-	isUnusual bool          // The pause is over twice as long as any earlier pause.
-	IsStopped bool          // The pause is unusual, and has lasted for minStop.
+	lastPause time.Duration
+	IsLate    bool // The pause is over twice as long as the last pause.
+	isUnusual bool // The pause is over twice as long as any earlier pause.
+	IsStopped bool // The pause is unusual, and has lasted for minStop.
 
 	Saved  bool    // The workload has finished a training checkpoint.
 	Saving float64 // The seconds that saving it took.
@@ -79,7 +82,7 @@ type server struct {
 // replicaStatus is what the servers of one replica say about it.
 type replicaStatus struct {
 	state      signal.ServerState
-	hasStopped bool // One of the servers has been stuck for minStuck.
+	stuckSince float64 // The first step, in seconds, at which any of the servers was stuck, or 0.
 }
 
 // Tracker holds the state of the stage.
@@ -130,7 +133,25 @@ func (t *Tracker) Hangs(j allocation.Job, looksHung bool) bool {
 		return s.IsStopped || (s.isUnusual && looksHung)
 	}
 	replica := t.replicas[j]
-	return replica.hasStopped || (looksHung && replica.state != signal.Responsive)
+	hasStopped := replica.stuckSince != 0 && t.step.Since(source.Millis(replica.stuckSince)) >= minStuck
+	return hasStopped || (looksHung && replica.state != signal.Responsive)
+}
+
+// PauseOf returns when a job last made progress by its own account, and the first step that lacked the progress which
+// was due. Both are 0 if the job says nothing.
+func (t *Tracker) PauseOf(j allocation.Job) (moved, due int64) {
+	if s := t.statuses[j.Workload()]; s.CountsIterations {
+		moved = t.step.Time - s.Pause.Milliseconds()
+		if s.lastPause == 0 { // The process has yet to count, so nothing says how long its startup should take.
+			return moved, t.step.Time
+		}
+		return moved, moved + s.lastPause.Milliseconds()
+	}
+	if since := t.replicas[j].stuckSince; since != 0 { // A rate is 0 once its window begins with the last rise.
+		moved = source.Millis(since) - rateWindow.Milliseconds() + t.step.Length()
+		return moved, moved + 1
+	}
+	return 0, 0
 }
 
 // Run finds the statuses of the current step, and adds the stage's part of the model checkpoint to out.
@@ -185,7 +206,7 @@ func (t *Tracker) judgeServers(reports signal.Reports, gpus []*allocation.GPU, o
 			if isRecorded := t.stuckSince[key] != 0; state == signal.Stuck && !isRecorded {
 				since := cmp.Or(earlier[key], now)
 				t.stuckSince[key] = since
-				replica.hasStopped = replica.hasStopped || now-since >= minStuck.Seconds()
+				replica.stuckSince = min(cmp.Or(replica.stuckSince, since), since)
 				pairs := l.AppendWorkloadLabels([]string{"holder", l.Key.Name})
 				out.SaveOfNode(source.NodeKey{Cluster: j.Cluster}, recordStuck, since, pairs...)
 			}

@@ -149,6 +149,7 @@ func (w *trainer) timePause(s *Status, at clock) {
 	}
 	pause := at.now - w.pausedSince
 	s.Pause = time.Duration(pause * float64(time.Second))
+	s.lastPause = time.Duration(w.lastPause * float64(time.Second))
 	s.IsLate = pause > 2*max(w.lastPause, at.stepLength())
 	// It takes two readings to see a pause. Otherwise, at steps of 30 minutes, every new job would begin as stopped.
 	// The pause before a first rise may include compiling, so that pause excuses only the next pause.

@@ -535,8 +535,9 @@ groups:
             A GPU of {{ $labels.node }} runs at {{ $value | humanizePercentage }} of the clock of the other nodes of
             {{ $labels.workload }}.
           action: Check the node's power limits, power supplies and cooling. Replace it in the job if they are in order.
-      # Spinning takes ten minutes to detect, so this fires half an hour into a hang. Unlike "for", the count is not
-      # reset by a missed scrape, or by a rank that stirs for a moment. A job whose steps have stopped may also be idle.
+      # This fires half an hour into a hang. Unlike "for", the count is not reset by a missed scrape, or by a rank that
+      # stirs for a moment. A job whose steps have stopped may also be idle. The last part is for repeated hangs, which
+      # a timeout may keep short. The ranks of one hang are found within a few minutes of each other.
       - alert: GPUWorkloadStalled
         expr: |
           (
@@ -545,8 +546,12 @@ groups:
             sum without (model, state, ownership) (varve:ledger_workload_seconds{state="stalled"})
               / scalar(varve:ledger_recorded_seconds)
             and on (cluster, namespace, workload)
-              count_over_time(varve:ledger_workload_seconds{state="stalled"}[30m])
-                * scalar(varve:ledger_recorded_seconds) > 20 * 60
+              count_over_time(varve:ledger_workload_seconds{state="stalled"}[40m])
+                * scalar(varve:ledger_recorded_seconds) > 30 * 60
+            or on (cluster, namespace, workload)
+            sum without (run) (varve:run_gpus) and on (cluster, namespace, workload) (
+              max_over_time(varve:workload_hang_timestamp_seconds[35m])
+                - min_over_time(varve:workload_hang_timestamp_seconds[90m]) > 5 * 60)
           )
           unless on (cluster, namespace, workload) varve:ledger_workload_seconds{state="blocked"}
           unless on (cluster, namespace, workload) varve:workload_ignores_stalls
@@ -557,12 +562,14 @@ groups:
             {{ $labels.workload }} appears to hang: it makes no progress on its
             {{ $value | printf "%.2f" | reReplaceAll `\.?0+$` "" }} GPU{{ if ne $value 1.0 }}s{{ end }}.
           action: Look for the rank that the others wait for, and for port errors. Restart the job from a checkpoint.
+      # Unlike "for", the count includes the minutes that a correction has added, as does the count in GPUFailure.
       - alert: GPUWorkloadBlocked
         expr: |
-          sum without (model, state, ownership, failure) (varve:ledger_workload_seconds{state="blocked"})
-            / scalar(varve:ledger_recorded_seconds)
-        for: 10m
-        keep_firing_for: 5m
+          sum without (model, state, ownership, failure) (
+            last_over_time(varve:ledger_workload_seconds{state="blocked"}[5m])
+            and count_over_time(varve:ledger_workload_seconds{state="blocked"}[1h])
+              * scalar(varve:ledger_recorded_seconds) > 10 * 60
+          ) / scalar(varve:ledger_recorded_seconds)
         labels: {severity: warning}
         annotations:
           summary: >-

@@ -181,6 +181,11 @@ func (b *modelSubject) Compute(
 	if err := b.recordChanges(ctx, log, p, made); err != nil {
 		return nil, fmt.Errorf("record the changes to a closed month: %w", err)
 	}
+	if b.mode == recompute.Correcting {
+		if err := b.queueEarlierSteps(ctx, recorder, p); err != nil {
+			return nil, fmt.Errorf("queue the earlier steps of changed findings: %w", err)
+		}
+	}
 
 	// The model carries state from step to step. If it now ends p in another state, the later results are stale too.
 	last := stepsOf(p).End
@@ -222,7 +227,8 @@ func (b *modelSubject) replay(
 		}
 		return p.Tolerate(r, steps, err)
 	}
-	recorder := b.planned.WithVerdicts(log.ForModel()).AddTo(&replay)
+	live := b.host.Now().Add(-b.planned.Group.Offset).UnixMilli()
+	recorder := b.planned.WithVerdicts(log.ForModel()).WithHorizon(live).AddTo(&replay)
 	_, err := replay.Run(ctx)
 	return recorder, observed, err
 }

@@ -14,6 +14,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/finding"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/ruler/host"
@@ -102,6 +103,7 @@ type modelDriver struct {
 	// The outcome of the last step.
 	inactive bool // The tenant has no GPUs.
 	err      error
+	findings []finding.Finding
 	refused  series.Rejections // Of the model's own results.
 	// partnersErr does not fail the step, because the ledger must not depend on a query of all targets.
 	partnersErr error
@@ -171,6 +173,7 @@ func (m *modelDriver) Eval(ctx context.Context, current live.Step) (errs []error
 	m.unstored = gpu.NewUnstored(step.Start, losses, &m.refused)
 	m.refused = series.Rejections{}
 	active, err := m.record(ctx, spec, step)
+	m.findings = m.recorder.TakeFindings()
 	// A tenant that seems to have no GPUs, because none of their series is stored, needs the alert most.
 	active = active || slices.ContainsFunc(losses, func(l gpu.Loss) bool { return l.ImpliesGPUs })
 	m.inactive = !active && err == nil
@@ -227,7 +230,8 @@ func (m *modelDriver) record(ctx context.Context, spec *gpu.Spec, step rules.Ste
 
 func isRejection(err error) bool { return errors.As(err, new(*series.Rejections)) }
 
-// Advance makes a gap of the steps since the last complete one.
+// Advance makes a gap of the steps since the last complete one, or else of those that the step's findings cover. The
+// correction of missed steps finds the latter by itself.
 func (m *modelDriver) Advance(step live.Step, p *live.Progress) []late.Gap {
 	// A failing step leaves p.Evaluated behind, so the gap of the next complete step covers it.
 	if p.Failing || m.inactive {
@@ -245,7 +249,7 @@ func (m *modelDriver) Advance(step live.Step, p *live.Progress) []late.Gap {
 	case incomplete:
 		return m.missed(step.Start, step.Start)
 	}
-	return nil
+	return gapsOf(m.tenant, m.findings)
 }
 
 // missed returns the gap of steps that live evaluation has not recorded completely. Bills name its cause.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"time"
 
@@ -14,6 +15,7 @@ import (
 	"github.com/varvedb/varve/blocks/catalog"
 	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/pkg/cliutil"
+	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/ruler/host"
 	"github.com/varvedb/varve/ruler/quarantine"
 )
@@ -25,9 +27,12 @@ func (w *worker) correct(ctx context.Context, j *job) error {
 		gaps = append(gaps, g.Gap)
 	}
 	b := w.ofModel(w.tenant, Correcting, j.rules.Model, gaps)
-	tr := block.TimeRange{From: j.From, To: j.To}
 	var p Part
-	run := func(ctx context.Context) (err error) {
+	run := func(ctx context.Context) error {
+		tr, err := w.rangeOf(ctx, j)
+		if err != nil {
+			return err
+		}
 		p, err = b.run(ctx, tr)
 		return err
 	}
@@ -49,6 +54,24 @@ func (w *worker) correct(ctx context.Context, j *job) error {
 	j.staleUntil = p.StaleUntil
 	w.reportFailures(j, p.failures)
 	return nil
+}
+
+// rangeOf returns the steps of a correction. One that ends shortly before the last recorded step goes on to that step,
+// from which live evaluation then continues. Otherwise the steps in between would contradict both until the next
+// correction, and list a failure twice or one that has been overruled.
+func (w *worker) rangeOf(ctx context.Context, j *job) (block.TimeRange, error) {
+	tr := j.TimeRange
+	later := block.TimeRange{From: tr.To, To: w.host.Now().UnixMilli()}
+	if tr.To < j.horizon-j.rules.Model.FollowWindow.Milliseconds() || later.From >= later.To {
+		return tr, nil
+	}
+	markers, err := LastSamples(ctx, w.host.QueryInTurn, rules.Named(j.rules.Model.Marker), later)
+	for _, s := range markers {
+		for _, p := range s.Floats { // A marker's value is its time in seconds.
+			tr.To = max(tr.To, min(int64(math.Round(p.F*1000))+1, later.To))
+		}
+	}
+	return tr, err
 }
 
 // laggingPause is the ratio of idle time to work time for lagging senders.

@@ -1,7 +1,7 @@
 // Package recompute computes past steps of rules. It does so in three ways:
 //
 //   - A fill adds the steps that a tenant's own rules have missed, by the write path (fill.go).
-//   - A correction replaces steps of the GPU model after late samples, missed steps or a verdict (correct.go).
+//   - A correction replaces steps of the GPU model after late samples, missed steps, findings or verdicts (correct.go).
 //   - A [Backfill] adds or replaces whole days on request, and publishes them as blocks. A correction uses one too.
 //
 // A distributor stores a late sample like any other, and reports it to the queue. If the GPU model reads its metric, a
