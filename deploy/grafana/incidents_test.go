@@ -146,8 +146,8 @@ func TestPanelsOnIncidents(t *testing.T) {
 		// The columns are GPU-hours, goodput and the phases.
 		{"only jobs have goodput", workloads(), "Goodput", "workload", nil,
 			rows{"hung": "1.67 0.4 0.02 0.67 - - - - - 0.98 -"}},
-		{"a range has the earlier time that it books", workloads(), "Goodput", "workload", choices{"__range": "30m"},
-			rows{"hung": "0.98 0 - - - - - - - 0.98 -"}},
+		{"a range has only its own part of a hang", workloads(), "Goodput", "workload", choices{"__range": "30m"},
+			rows{"hung": "0.5 0 - - - - - - - 0.5 -"}},
 		{"goodput of teams", capacity(), "Goodput by team", "team", nil, rows{"ml": "1.67 0.4 0.02 0.67 - - - - - 0.98 -"}},
 
 		// The columns are the projected share, budget, spent, remaining, projected and error.

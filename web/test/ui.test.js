@@ -272,7 +272,7 @@ uiTest("a GPU's identity and earlier failures", { path: "gpu?uuid=node-b3&range=
 uiTest("stalled and blocked workloads say so", { path: workload("hung") }, async (page) => {
   await shows(alert(page), "This workload is stalled");
   await unfold(page, "Usage and timeline");
-  await shows(tile(page, "Stalled"), /^1\.\d$/);
+  await shows(tile(page, "Stalled"), /^(1\.9|2(\.\d)?)$/); // It has hung from its start.
   await shows(tile(page, "Busy share"), /^\d\d?%$/);
   await shows(tile(page, "Cost in this range"), /^[678]\.\d\d$/); // Two GPUs for an hour.
   await laneHas(page, "Throughput", "0"); // Its gauge is stuck at 5,000.

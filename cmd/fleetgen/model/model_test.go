@@ -90,12 +90,12 @@ func checkStory(t *testing.T, stored storage.Queryable, start time.Time) {
 	assert.Len(t, by(`ALERTS{alertname=~"GPUWorkload.*|PortFlapping"}`, "alertname"), 3)
 	assert.Empty(t, by(`count_over_time(ALERTS{alertname="GPUAllocatedButIdle", team!~"robotics|notebooks"}[4d])`))
 
-	// Each value is GPUs times minutes. Spinning takes ten minutes to detect.
+	// Each value is GPUs times minutes.
 	// In demo.Scenario, a job of 16 GPUs has hung for 70 minutes, and one GPU has blocked its 15 peers for 95. Earlier
 	// it did so for 14 hours. A memory error blocked a Slurm job for the six minutes until it was requeued.
 	// The tolerance of 16 is one minute of such a job.
 	assert.InDeltaMapValues(t, map[string]float64{
-		"stalled " + hung:                           16 * (70 - 10),
+		"stalled " + hung:                           16 * 70,
 		"blocked " + blocked + " node-00006":        15 * 95,
 		"blocked " + blockedEarlier + " node-00006": 15 * 14 * 60,
 		"blocked " + interrupted + " node-00008":    7 * 6,
