@@ -82,6 +82,7 @@ func TestRealHang(t *testing.T) {
 		return slices.Sorted(slices.Values(list))
 	}
 	assert.Equal(t, []string{
+		"2025-03-15 13:50 4 stalled node_039a", "2025-03-15 14:00 4 stalled node_039a",
 		"2025-03-15 14:10 4 stalled node_039a", "2025-03-15 14:20 2 stalled node_039a",
 		"2025-03-15 14:30 2 stalled node_039a", "2025-03-15 14:40 2 stalled node_039a",
 	}, episodes(data))
