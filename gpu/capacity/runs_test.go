@@ -321,3 +321,22 @@ func TestRunsExplainWhatTheyLack(t *testing.T) {
 	require.Contains(t, notes[1], "from 2026-03-30 08:00 on are provisional")
 	require.Contains(t, fetchData[Report](t, h, "/?cluster=upgraded").Notes, notes[0])
 }
+
+// A job runs for four hours. After the first, a second site appears, and the job's own gets the name east.
+func TestRunWhoseClusterGetsAName(t *testing.T) {
+	s := newStore(t)
+	s.hold(1, 2, 1, "team=ml workload=7", "state=running")
+	const named = "team=ml workload=7 cluster=east began_unnamed=true"
+	s.hold(2, 5, 1, named, "state=running")
+	s.hold(2, 3, 1, "team=bio workload=7 cluster=west", "state=running")
+	s.during(1, 2, 3600, run.MetricOpenSeconds, "team=ml workload=7 state=busy")
+	s.during(2, 5, 0, run.MetricOpenSeconds, named+" state=busy")
+	h := s.handler(Settings{Prices: billing.Prices{{Cluster: "east", PerHour: 10}, {PerHour: 1}}}, afterHours(30))
+	for _, filter := range []string{"team=ml", "cluster=east"} {
+		page := fetchData[runs.Page](t, h, runsOnMonday+filter)
+		require.Len(t, page.Runs, 1, filter)
+		r := page.Runs[0]
+		require.Equal(t, []any{"east", 4.0, 31.0}, []any{r.Cluster, r.GPUHours, r.Cost}, filter)
+	}
+	require.Len(t, fetchData[runs.Page](t, h, runsOnMonday).Runs, 2)
+}

@@ -22,8 +22,8 @@ func (o Outcome) runs() (lines []string) {
 		read := func(function, metric, by string) map[string]float64 {
 			return o.By(end, fmt.Sprintf("%s(%s{workload=%q, run=%q}[1y])", function, metric, get("workload"), get("run")), by)
 		}
-		from := MinuteOf(read("last_over_time", run.MetricStart, "cluster")[""])
-		to := MinuteOf(read("last_over_time", run.MetricEnd, "cluster")[""])
+		from := MinuteOf(read("last_over_time", run.MetricStart, "cluster")[get("cluster")])
+		to := MinuteOf(read("last_over_time", run.MetricEnd, "cluster")[get("cluster")])
 		name := path.Join(get("user"), get("workload"))
 		line := fmt.Sprintf("run %s %s %s", name, o.formatSpan(max(0, from), to), get("state"))
 		if condition := get("condition"); condition != "" {
@@ -47,7 +47,8 @@ func (o Outcome) runs() (lines []string) {
 		}
 		var parts []string
 		seconds := read("sum_over_time", run.MetricSeconds, "phase")
-		for state, open := range read("last_over_time", run.MetricOpenSeconds, "state") {
+		for state, open := range o.By(end, fmt.Sprintf("last_over_time(%s{cluster=%q, workload=%q, run=%q}[1y])",
+			run.MetricOpenSeconds, get("cluster"), get("workload"), get("run")), "state") {
 			if get("service") == "" {
 				seconds["open and "+state] = open
 			}
@@ -72,7 +73,9 @@ func (o Outcome) checkRuns(pos string) {
 		return o.By(Minute(o.last), fmt.Sprintf(`%s(%s{workload!=""}[1y])`, function, metric), "workload")
 	}
 	booked := total("sum_over_time", run.MetricSeconds)
-	latestInfo := "topk by (cluster, namespace, workload, run) (1, max_over_time(" + run.MetricInfo + "[1y]))"
+	latestInfo := fmt.Sprintf(`topk by (origin, namespace, workload, run) (1, label_replace(
+		label_join(max_over_time(%s[1y]), "origin", "", "cluster"), "origin", "", %q, ".+"))`,
+		run.MetricInfo, run.BeganUnnamed)
 	open := o.By(Minute(o.last), fmt.Sprintf(
 		"last_over_time(%s[1y]) and on (cluster, workload, run, team, user, service) %s",
 		run.MetricOpenSeconds, latestInfo), "workload")

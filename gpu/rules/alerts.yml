@@ -541,7 +541,7 @@ groups:
       - alert: GPUWorkloadStalled
         expr: |
           (
-            sum without (run) (varve:run_gpus and varve:run_stop_timestamp_seconds)
+            sum without (run, began_unnamed) (varve:run_gpus and varve:run_stop_timestamp_seconds)
             or on (cluster, namespace, workload)
             sum without (model, state, ownership) (varve:ledger_workload_seconds{state="stalled"})
               / scalar(varve:ledger_recorded_seconds)
@@ -549,7 +549,7 @@ groups:
               count_over_time(varve:ledger_workload_seconds{state="stalled"}[40m])
                 * scalar(varve:ledger_recorded_seconds) > 30 * 60
             or on (cluster, namespace, workload)
-            sum without (run) (varve:run_gpus) and on (cluster, namespace, workload) (
+            sum without (run, began_unnamed) (varve:run_gpus) and on (cluster, namespace, workload) (
               max_over_time(varve:workload_hang_timestamp_seconds[35m])
                 - min_over_time(varve:workload_hang_timestamp_seconds[90m]) > 5 * 60)
           )

@@ -93,7 +93,7 @@ groups:
       # A pause is one low sample, which has left the window before the alert can fire.
       - alert: WorkloadSlowedDown
         expr: |
-          min without (run) (
+          min without (run, began_unnamed) (
             avg_over_time(varve:run_steps_per_second[20m]) / avg_over_time(varve:run_steps_per_second[6h] offset 20m)
           ) < 0.8
           and on (cluster, namespace, workload) varve:run_pause_seconds

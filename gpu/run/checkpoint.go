@@ -38,20 +38,20 @@ func (r *run) flags() []flag {
 		{"serves", &r.serves}, {"counts_steps", &a.countsIterations}, {"counts_checkpoints", &a.countsCheckpoints},
 		{"saved", &a.hasSaved}, {"worked", &r.hasWorked}, {"interrupted", &r.isInterrupted}, {"late", &r.isLate},
 		{"slow", &a.open.wasSlow}, {"suspect", &a.open.isSuspect}, {"reset_mark", &a.hasResetMark},
-		{"global_step", &a.hasGlobalStep}, {"began_unnamed", &r.beganUnnamed},
+		{"global_step", &a.hasGlobalStep}, {BeganUnnamed, &r.beganUnnamed},
 	}
 }
 
 func (r *run) save(out *output.Writer) {
 	pairs := r.labels("state", r.state, "title", r.title, "of_queue", r.queue, "holder", r.holder, "of_node", r.node,
-		"failure", r.failure, "stage", strconv.Itoa(int(r.account.stage)), "cluster", r.Cluster)
+		"failure", r.failure, "stage", strconv.Itoa(int(r.account.stage)))
 	for _, f := range r.flags() {
 		if *f.value {
 			pairs = append(pairs, f.name, output.Flag(true))
 		}
 	}
 	out.SaveOfNode(source.NodeKey{Cluster: r.Cluster}, recordRun, r.lastPresent, pairs...)
-	out.SaveFields(recordField, r.fields(), r.labels("cluster", r.Cluster)...)
+	out.SaveFields(recordField, r.fields(), r.labels()...)
 	// If a recomputation changes the values below, the later steps would book something twice, or not at all.
 	a := &r.account
 	out.Digest(r.Cluster, r.Name, "open", fmt.Sprint(a.unbooked(), a.open.idle, a.mark, r.interrupted, r.upperBound()))

@@ -17,11 +17,3 @@ func (t *Tracker) Name(n allocation.Naming) {
 		r.Workload = w
 	}
 }
-
-// recordedCluster returns the run's label "cluster". That label is part of its identity, and so must not change.
-func (r *run) recordedCluster() string {
-	if r.beganUnnamed {
-		return ""
-	}
-	return r.Cluster
-}

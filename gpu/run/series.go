@@ -63,8 +63,13 @@ func Metrics() []string {
 	}
 }
 
+// BeganUnnamed is a flag on the series of a run whose cluster has got its name since the run's start. They continue the
+// series that have no cluster.
+const BeganUnnamed = "began_unnamed"
+
 func (r *run) labels(more ...string) []string {
-	return slices.Concat([]string{"cluster", r.recordedCluster(), "run", r.id}, r.owner, more)
+	identity := []string{"cluster", r.Cluster, "run", r.id, BeganUnnamed, output.Flag(r.beganUnnamed)}
+	return slices.Concat(identity, r.owner, more)
 }
 
 // add adds an amount to a series of a run, and to the sum of the run's team.
@@ -77,7 +82,7 @@ func (t *Tracker) add(r *run, runMetric, teamMetric string, v float64, more ...s
 // ofTeam turns the labels of a run into those of its team, in place.
 func ofTeam(pairs []string) []string {
 	for pair := range slices.Chunk(pairs, 2) {
-		if pair[0] == "workload" || pair[0] == "user" || pair[0] == "run" {
+		if pair[0] == "workload" || pair[0] == "user" || pair[0] == "run" || pair[0] == BeganUnnamed {
 			pair[1] = ""
 		}
 	}
@@ -136,13 +141,12 @@ func (t *Tracker) recordHolding(r *run, h *ledger.Holding, p progress.Status) {
 		t.add(r, MetricNodeSeconds, TeamNodeSeconds, float64(len(h.Nodes))*t.seconds)
 	}
 	if p.CountsIterations {
-		// Rules join this series with the ledger, so it has the ledger's name for the cluster.
-		t.out.AddTotal(metricPause, p.Pause.Seconds(), r.labels("cluster", r.Cluster, "late", output.Flag(p.IsLate))...)
+		t.out.AddTotal(metricPause, p.Pause.Seconds(), r.labels("late", output.Flag(p.IsLate))...)
 	}
 	if p.IsStopped {
 		t.out.AddTotal(metricStop, t.now-p.Pause.Seconds(), r.labels()...)
 	}
 	if p.Rate > 0 {
-		t.out.AddTotal(metricRate, p.Rate, r.labels("cluster", r.Cluster)...) // It is joined with metricPause.
+		t.out.AddTotal(metricRate, p.Rate, r.labels()...)
 	}
 }

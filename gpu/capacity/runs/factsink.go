@@ -8,6 +8,7 @@ import (
 	"github.com/prometheus/prometheus/promql"
 
 	"github.com/varvedb/varve/gpu/capacity/tally"
+	"github.com/varvedb/varve/gpu/run"
 	"github.com/varvedb/varve/pkg/rules"
 )
 
@@ -42,6 +43,9 @@ func (s *factSink) Add(_ uint64, ls rules.LabelReader, points []promql.FPoint) {
 	}
 	id := RunID{
 		Cluster: ls.Get("cluster"), Namespace: ls.Get("namespace"), Workload: ls.Get("workload"), Run: ls.Get("run"),
+	}
+	if ls.Get(run.BeganUnnamed) != "" { // A run keeps the identity with which it began.
+		id.Cluster = ""
 	}
 	s.ids = append(s.ids, id)
 	s.found = append(s.found, tally.Amount{Labels: s.keptOf(ls), Value: points[0].F})

@@ -76,7 +76,7 @@ var factQueries = [factCount]struct {
 // factQuery returns PromQL for a fact, which is to be evaluated at the end of s.
 func (r *request) factQuery(f fact, s tally.Span, matchers ...string) string {
 	q := factQueries[f]
-	by := append([]string{"cluster", "namespace", "workload", "run"}, q.by...)
+	by := append([]string{"cluster", "namespace", "workload", "run", run.BeganUnnamed}, q.by...)
 	return fmt.Sprintf("%s%s(%s(%s[%s]))",
 		q.operator, tally.Grouping(by), q.function, r.Selector(q.metric, matchers...), model.Duration(s.Length()))
 }
@@ -100,6 +100,9 @@ func List(
 		return nil, err
 	}
 	rr := newRunReader(req, query, warnings)
+	if slices.ContainsFunc(runs, func(r *runRecord) bool { return r.Cluster == "" }) {
+		rr.req.Cluster = "" // The run has begun before its cluster had a name.
+	}
 	if runs, err = rr.withGPUsInRange(ctx, runs); err != nil {
 		return nil, err
 	}
@@ -137,10 +140,14 @@ func (r *request) findRuns(
 	if len(starts.found) == 0 {
 		return nil, warnings, r.CheckNames(ctx, query)
 	}
+	byID := make(map[RunID]*runRecord, len(starts.ids))
 	for i, id := range starts.ids {
-		rec := &runRecord{RunID: id, window: r.Span()}
-		rec.facts[factFirstStart] = tally.Amounts{starts.found[i]}
-		runs = append(runs, rec)
+		rec := byID[id]
+		if rec == nil {
+			rec = &runRecord{RunID: id, window: r.Span()}
+			byID[id], runs = rec, append(runs, rec)
+		}
+		rec.facts[factFirstStart] = append(rec.facts[factFirstStart], starts.found[i])
 	}
 	return runs, warnings, nil
 }

@@ -157,7 +157,12 @@ func (r *runRecord) open() tally.Amounts {
 	if info.Has("service") {
 		return nil
 	}
-	return r.facts[factOpen].Where("team", info.Get("team")).Where("user", info.Get("user"))
+	return r.ofLastCluster(factOpen).Where("team", info.Get("team")).Where("user", info.Get("user"))
+}
+
+// ofLastCluster leaves out the series that a run had before its cluster got a name.
+func (r *runRecord) ofLastCluster(f fact) tally.Amounts {
+	return r.facts[f].Where("cluster", r.info().Get("cluster"))
 }
 
 func (r *runRecord) held() float64 { return r.facts[factPhases].Sum() + r.open().Sum() }
@@ -235,6 +240,7 @@ func (r *request) describeRun(rec *runRecord, recorded tally.Timeline) *Run {
 		Condition: rec.condition(r.Now), GPUHours: rec.held() / 3600, Goodput: tally.Cell(rec.goodput()),
 		CountsSteps: rec.everHad("counts_steps"), CountsCheckpoints: rec.everHad("counts_checkpoints"),
 	}
+	d.Cluster = info.Get("cluster")
 	if rec.lacksBeginning(recorded, r.Now) {
 		d.RecordedFrom = local(rec.facts[factFirstStep].Least())
 	}
@@ -271,7 +277,7 @@ func (r *request) describeRun(rec *runRecord, recorded tally.Timeline) *Run {
 		d.Phases[run.Redone] = nil
 	}
 	if state := info.Get("state"); state != run.Running && state != run.Completed {
-		d.UnsavedGPUHours = rec.facts[factUnsaved].Sum() / 3600
+		d.UnsavedGPUHours = rec.ofLastCluster(factUnsaved).Sum() / 3600
 	}
 	return d
 }
@@ -325,7 +331,7 @@ func (o Options) accepts(r *runRecord, now time.Time) bool {
 	}
 	info := r.info()
 	return o.Matches(map[string]any{
-		"cluster": r.Cluster, "workload": r.Workload, "name": info.Get("job_name"),
+		"cluster": info.Get("cluster"), "workload": r.Workload, "name": info.Get("job_name"),
 		"team": cmp.Or(info.Get("team"), "unknown"), "user": cmp.Or(info.Get("user"), "unknown"), // As the UI has them.
 	})
 }
