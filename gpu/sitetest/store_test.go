@@ -16,6 +16,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/samples"
 	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/simulator/site"
 )
@@ -41,12 +42,31 @@ func (s *store) scrape(t *testing.T, cfg site.Config, see view) *site.Site {
 	truth, err := site.New(cfg)
 	require.NoError(t, err)
 	for series := range truth.Scrape {
-		stored := s.seriesOf(series.Labels)
-		require.Zero(t, stored.floats.Len(), "two targets have %s", series.Labels)
-		stored.floats, err = see(truth, series)
+		seen, err := see(truth, series)
 		require.NoError(t, err)
+		ls, seen := underOldName(series.Labels, seen)
+		stored := s.seriesOf(ls)
+		require.Zero(t, stored.floats.Len(), "two targets have %s", series.Labels)
+		stored.floats = seen
 	}
 	return truth
+}
+
+var renames = alias.DCGM()
+
+// underOldName does what a querier's aliases do for the model, which asks for the names of dcgm-exporter 4.8.
+func underOldName(ls labels.Labels, f samples.Floats) (labels.Labels, samples.Floats) {
+	i := slices.IndexFunc(renames, func(p alias.Pair) bool {
+		return p.Name == ls.Get("__name__") && strings.HasPrefix(p.Alias, "DCGM_")
+	})
+	if i < 0 {
+		return ls, f
+	}
+	var converted samples.Floats
+	for k, at := range f.Times {
+		converted.Add(at, alias.Multiply(f.At(k), 1/renames[i].Factor), 0)
+	}
+	return labels.NewBuilder(ls).Set("__name__", renames[i].Alias).Labels(), converted
 }
 
 // record returns what the GPU model records under a prefix of metric names, during the time of a site.

@@ -2,7 +2,6 @@ package site
 
 import (
 	"fmt"
-	"math/rand/v2"
 	"slices"
 	"strings"
 )
@@ -41,7 +40,7 @@ func DrawConventions(seed uint64, scheduler Scheduler) Conventions {
 	if scheduler == Slurm {
 		stream++
 	}
-	rng := random{rand.New(rand.NewPCG(seed, stream))}
+	rng := newRandom(seed, stream)
 	c := Conventions{
 		ExternalLabel:  pick(rng, []string{"cluster", "k8s_cluster_name", "cluster_name", "site", ""}),
 		SharesNames:    !rng.oneIn(4),
@@ -127,7 +126,7 @@ func (s *Site) homeOf(team string) string { return project(slices.Index(teams, t
 func project(number int) string { return fmt.Sprint("project-", number%len(teams)) }
 
 // exposeTeamLabels is what kube-state-metrics adds if its allowlist has the label "team" of pods and namespaces.
-func (s *Site) exposeTeamLabels(p *page, running []*job) {
+func (s *Site) exposeTeamLabels(p *page, t int64, running []*job) {
 	if s.cfg.TeamLabel == NoTeamLabel {
 		return
 	}
@@ -136,7 +135,9 @@ func (s *Site) exposeTeamLabels(p *page, running []*job) {
 		if s.cfg.TeamLabel != OnPod {
 			pairs = append(pairs, "label_team", team)
 		}
-		p.add("kube_namespace_labels", 1, pairs...)
+		if !s.outages.partial.contain(t) {
+			p.add("kube_namespace_labels", 1, pairs...)
+		}
 	}
 	for _, j := range running {
 		for _, part := range j.parts {

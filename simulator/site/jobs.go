@@ -26,8 +26,31 @@ type job struct {
 
 // part is what a job holds on one node.
 type part struct {
-	node *node
-	gpus []int
+	node      *node
+	gpus      []int // The whole ones.
+	instances []*instance
+}
+
+// holding is a whole GPU or an instance of a job.
+type holding struct {
+	node  *node
+	gpu   int
+	share float64
+}
+
+func (j *job) holdings(yield func(holding) bool) {
+	for _, p := range j.parts {
+		for _, gpu := range p.gpus {
+			if !yield(holding{p.node, gpu, 1}) {
+				return
+			}
+		}
+		for _, i := range p.instances {
+			if !yield(holding{p.node, i.gpu, i.share()}) {
+				return
+			}
+		}
+	}
 }
 
 // leftover is the label of a job that has ended without an epilog.
@@ -38,12 +61,12 @@ type leftover struct {
 
 func (j *job) numGPUs() (n int) {
 	for _, p := range j.parts {
-		n += len(p.gpus)
+		n += len(p.gpus) + len(p.instances)
 	}
 	return n
 }
 
-// gpus yields the node and the index of each of the job's GPUs.
+// gpus yields the node and the index of each of the job's whole GPUs.
 func (j *job) gpus(yield func(*node, int) bool) {
 	for _, p := range j.parts {
 		for _, gpu := range p.gpus {
@@ -79,8 +102,10 @@ func (j *job) worksAt(t int64) bool {
 }
 
 // jobAt returns the job that holds a GPU, or nil.
-func (n *node) jobAt(gpu int, t int64) *job {
-	jobs := n.jobs[gpu]
+func (n *node) jobAt(gpu int, t int64) *job { return jobIn(n.jobs[gpu], t) }
+
+// jobIn returns the one of some consecutive jobs that runs at t, or nil.
+func jobIn(jobs []*job, t int64) *job {
 	i := sort.Search(len(jobs), func(i int) bool { return jobs[i].To > t })
 	if i == len(jobs) || !jobs[i].contains(t) {
 		return nil
@@ -88,15 +113,20 @@ func (n *node) jobAt(gpu int, t int64) *job {
 	return jobs[i]
 }
 
-// freeGPUs returns the GPUs that a new job can have. A node that has died gets none, even before the scheduler knows.
-func (n *node) freeGPUs(t int64) (gpus []int) {
+// takesJobs is false for a node that has died, even before the scheduler knows.
+func (n *node) takesJobs(t int64) bool {
 	isStopping := func(e eviction) bool { return Span{e.stopsAt, e.endsAt}.contains(t) }
 	isInService := n.life.contains(t) && !n.closed.contain(t) && !n.down.contain(t)
-	if !isInService || n.reservedFor != nil || slices.ContainsFunc(n.evictions, isStopping) {
+	return isInService && n.reservedFor == nil && !slices.ContainsFunc(n.evictions, isStopping)
+}
+
+// freeGPUs returns the whole GPUs that a new job can have.
+func (n *node) freeGPUs(t int64) (gpus []int) {
+	if !n.takesJobs(t) {
 		return nil
 	}
 	for gpu := range gpusPerNode {
-		if n.jobAt(gpu, t) == nil {
+		if n.jobAt(gpu, t) == nil && n.instancesOf(gpu) == nil {
 			gpus = append(gpus, gpu)
 		}
 	}
@@ -159,7 +189,8 @@ func (j *job) applyEvictions() {
 	var where part
 	for _, p := range j.parts {
 		for _, e := range p.node.evictions {
-			isSpared := e.onlyFirstGPU && !slices.Contains(p.gpus, 0)
+			isSpared := e.onlyFirstGPU && !slices.Contains(p.gpus, 0) &&
+				!slices.ContainsFunc(p.instances, func(i *instance) bool { return i.gpu == 0 })
 			if !isSpared && j.From <= e.stopsAt && e.stopsAt < first.stopsAt {
 				first, where = e, p
 			}

@@ -2,7 +2,6 @@ package site
 
 import (
 	"fmt"
-	"math/rand/v2"
 	"slices"
 	"strconv"
 	"strings"
@@ -13,8 +12,9 @@ const ExporterTeam = "platform"
 
 // Scrape yields each series of the whole history once.
 func (s *Site) Scrape(yield func(*Series) bool) {
-	rng := random{rand.New(rand.NewPCG(s.cfg.Seed, 1))}
+	rng := newRandom(s.cfg.Seed, 1)
 	for _, tg := range s.targets(rng) {
+		tg.unscraped, tg.lacksStaleMarkers = s.outages.replicas, s.cfg.LacksStaleMarkers
 		for _, series := range tg.scrape(rng) {
 			if !yield(series) {
 				return
@@ -25,6 +25,9 @@ func (s *Site) Scrape(yield func(*Series) bool) {
 
 func (s *Site) targets(rng random) (targets []target) {
 	for _, n := range s.nodes {
+		if n.lacksExporter {
+			continue
+		}
 		var c changes
 		c.addNode(n)
 		targets = append(targets, target{
@@ -32,7 +35,7 @@ func (s *Site) targets(rng random) (targets []target) {
 			labels: append(s.targetLabels("dcgm-exporter", n.name+":9400", ExporterTeam), "rack", s.unique(n.rack)),
 			expose: func(p *page, t int64) bool {
 				for gpu := range gpusPerNode {
-					s.exposeGPU(p, n, gpu, t, rng)
+					exporter{s, p, n, t, rng}.addGPU(gpu)
 				}
 				return !n.silent.contain(t)
 			},
@@ -63,6 +66,9 @@ func (s *Site) schedulerTarget(rng random) target {
 	for _, r := range s.runs {
 		c = append(c, r.submitted)
 	}
+	for _, outage := range slices.Concat(s.outages.scheduler, s.outages.partial) {
+		c.add(outage.Span)
+	}
 	version := c.version()
 	jobs := jobCursor{waiting: s.jobs}
 	if s.cfg.Scheduler == Kubernetes {
@@ -72,25 +78,33 @@ func (s *Site) schedulerTarget(rng random) target {
 			expose: func(p *page, t int64) bool {
 				running := jobs.advanceTo(t)
 				s.exposeKubernetes(p, t, running)
-				s.exposeTeamLabels(p, running)
+				s.exposeTeamLabels(p, t, running)
 				exposeKubernetesRuns(p, s.listRuns(t))
-				return true
+				return !s.outages.scheduler.contain(t)
 			},
 		}
 	}
 
 	// cron writes the list once a minute.
 	cronOffset := rng.between(0, minute)
-	listedAt := func(t int64) int64 { return max(t-(t-cronOffset)%minute, s.span.From) }
+	lastRun := func(t int64) int64 { return max(t-(t-cronOffset)%minute, s.span.From) }
+	listedAt := func(t int64) int64 {
+		if outage, fails := s.outages.partial.at(lastRun(t)); fails {
+			return lastRun(outage.From - 1)
+		}
+		return lastRun(t)
+	}
 	return target{
 		life: s.span, labels: s.targetLabels("node-exporter", s.schedulerInstance("controller:9100"), "sre"),
-		version: func(t int64) int64 { return version(listedAt(t)) },
+		version: func(t int64) int64 {
+			return 2*version(listedAt(t)) + int64(boolToFloat(s.outages.scheduler.contain(t)))
+		},
 		expose: func(p *page, t int64) bool {
 			p.addFunc("slurm_job_list_timestamp_seconds", func(t int64) float64 { return float64(listedAt(t) / second) })
 			s.exposeSlurmNodes(p, listedAt(t))
 			s.exposeSlurmJobs(p, jobs.advanceTo(listedAt(t)))
 			exposeSlurmRuns(p, s.listRuns(listedAt(t)))
-			return true
+			return !s.outages.scheduler.contain(t)
 		},
 	}
 }
@@ -128,8 +142,9 @@ const (
 	fullClockMHz  = 1980
 )
 
-func (n *node) loadAt(gpu int, t int64) load {
-	switch holder := n.jobAt(gpu, t); {
+// loadOf returns the load of a GPU or one of its instances. holder may be nil.
+func (n *node) loadOf(holder *job, gpu int, t int64) load {
+	switch {
 	case holder == nil || n.xidAt(gpu, t) == xidOffTheBus:
 	case holder.worksAt(t):
 		return load{utilization: 85, memoryActivity: 40, watts: busyWatts, noise: 14}
@@ -161,55 +176,6 @@ func (n *node) clockAt(gpu int, t int64) float64 {
 	return fullClockMHz
 }
 
-// exposeGPU is dcgm-exporter.
-func (s *Site) exposeGPU(p *page, n *node, gpu int, t int64, rng random) {
-	l := n.loadAt(gpu, t)
-	utilization := func(int64) float64 { return l.utilization + float64(rng.IntN(int(l.noise))) }
-	watts := func(int64) float64 { return l.watts + l.noise*rng.Float64() }
-	id := []string{
-		"UUID", fmt.Sprintf("GPU-%s-%d", n.name, gpu), "gpu", strconv.Itoa(gpu), "modelName", "H100",
-		"Hostname", s.cfg.ExporterNodes.of(n),
-	}
-	for _, workload := range s.workloadLabels(n, gpu, t) {
-		labels := slices.Concat(id, workload)
-		p.addFunc("DCGM_FI_DEV_GPU_UTIL", utilization, labels...)
-		p.addFunc("DCGM_FI_DEV_POWER_USAGE", watts, labels...)
-		p.add("DCGM_FI_DEV_XID_ERRORS", float64(n.xidAt(gpu, t)), labels...)
-		// Each metric makes a month slower, so the following exist only where they matter.
-		if s.cfg.Training {
-			p.add("DCGM_FI_DEV_SM_CLOCK", n.clockAt(gpu, t), labels...)
-		}
-		if n.showsSpinning {
-			p.add("DCGM_FI_DEV_MEM_COPY_UTIL", l.memoryActivity, labels...)
-			p.addFunc("DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION", n.millijoulesAt, labels...)
-		}
-	}
-}
-
-// workloadLabels returns a set of labels for each workload that the exporter names on a GPU, or one empty set.
-func (s *Site) workloadLabels(n *node, gpu int, t int64) (sets [][]string) {
-	if s.cfg.WithoutProlog {
-		return [][]string{nil}
-	}
-	if j := n.jobAt(gpu, t); j != nil && s.cfg.Scheduler == Slurm {
-		sets = append(sets, []string{"hpc_job", strconv.Itoa(j.id)})
-	} else if j != nil {
-		sets = append(sets, s.podLabels(j, n))
-	}
-	for _, l := range n.leftovers[gpu] {
-		set := []string{"hpc_job", strconv.Itoa(l.job.id)}
-		// A requeued job may have come back to the same GPU.
-		isNamed := slices.ContainsFunc(sets, func(other []string) bool { return slices.Equal(other, set) })
-		if l.contains(t) && !isNamed {
-			sets = append(sets, set)
-		}
-	}
-	if sets == nil {
-		return [][]string{nil}
-	}
-	return sets
-}
-
 // exposeKubernetes is kube-state-metrics.
 func (s *Site) exposeKubernetes(p *page, t int64, running []*job) {
 	const resource = "nvidia_com_gpu"
@@ -224,8 +190,11 @@ func (s *Site) exposeKubernetes(p *page, t int64, running []*job) {
 		p.add("kube_node_info", 1, "node", name)
 		p.add("kube_node_spec_unschedulable", boolToFloat(n.closed.contain(t)), "node", name)
 		if !n.usesDRA {
-			p.add("kube_node_status_capacity", gpusPerNode, "node", name, "resource", resource)
-			p.add("kube_node_status_allocatable", gpusPerNode, "node", name, "resource", resource)
+			p.add("kube_node_status_capacity", n.wholeGPUs(), "node", name, "resource", resource)
+			p.add("kube_node_status_allocatable", n.wholeGPUs(), "node", name, "resource", resource)
+		}
+		if s.cfg.namesModels() {
+			p.add("kube_node_labels", 1, "node", name, "label_nvidia_com_gpu_product", "H100")
 		}
 		condition("Ready", !n.down.contain(t))
 		for _, c := range n.conditions {
@@ -254,7 +223,13 @@ func (s *Site) exposeKubernetes(p *page, t int64, running []*job) {
 				continue
 			}
 			name := s.nodeLabel(part.node)
-			add("kube_pod_container_resource_requests", float64(len(part.gpus)), "node", name, "resource", resource)
+			if len(part.gpus) > 0 {
+				add("kube_pod_container_resource_requests", float64(len(part.gpus)), "node", name, "resource", resource)
+			}
+			for profile, count := range part.profiles {
+				instance := "nvidia_com_mig_" + strings.ReplaceAll(profile, ".", "_")
+				add("kube_pod_container_resource_requests", count, "node", name, "resource", instance)
+			}
 		}
 	}
 }
@@ -266,7 +241,9 @@ func (s *Site) exposeSlurmNodes(p *page, listedAt int64) {
 			continue
 		}
 		name := s.nodeLabel(n)
-		p.add("slurm_node_gpus", gpusPerNode, "node", name)
+		if whole := n.wholeGPUs(); whole > 0 {
+			p.add("slurm_node_gpus", whole, "node", name)
+		}
 		p.add("slurm_node_status", 1, "node", name, "status", n.slurmState(listedAt))
 		closure, isClosed := n.closed.at(listedAt)
 		switch {
@@ -285,8 +262,19 @@ func (s *Site) exposeSlurmJobs(p *page, jobs []*job) {
 		p.add("slurm_job_info", 1, "job_id", id, "account", j.team, "gpus", strconv.Itoa(j.numGPUs()))
 		p.add("slurm_job_start_timestamp_seconds", float64(j.From/second), "job_id", id)
 		for _, part := range j.parts {
-			name := s.nodeLabel(part.node)
-			p.add("slurm_job_gpus", float64(len(part.gpus)), "job_id", id, "node", name, "indexes", part.indexes())
+			labels := []string{"job_id", id, "node", s.nodeLabel(part.node)}
+			for profile, count := range part.profiles {
+				p.add("slurm_job_gpu_shares", count, slices.Concat(labels, []string{"profile", "h100_" + profile})...)
+			}
+			if part.node.instances == nil { // Slurm also numbers instances, so its indexes would not be the exporter's.
+				labels = append(labels, "indexes", part.indexes())
+			}
+			if s.cfg.namesModels() {
+				labels = append(labels, "gpu_type", "h100")
+			}
+			if len(part.gpus) > 0 {
+				p.add("slurm_job_gpus", float64(len(part.gpus)), labels...)
+			}
 		}
 	}
 }
@@ -302,7 +290,7 @@ func (p part) indexes() string {
 
 // slurmState returns a node's state as sinfo prints it.
 func (n *node) slurmState(t int64) string {
-	hasJobs := false
+	hasJobs := slices.ContainsFunc(n.instances, func(i *instance) bool { return jobIn(i.jobs, t) != nil })
 	for gpu := range gpusPerNode {
 		// A suspended job keeps its GPUs but not its CPUs, which alone decide the state.
 		if j := n.jobAt(gpu, t); j != nil && !j.suspended.contains(t) {

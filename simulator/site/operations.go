@@ -155,11 +155,14 @@ func (p planner) drain(n *node, t int64) (end int64) {
 	return end
 }
 
+// rebooting is the text of an exporter's silence while its node is away.
+const rebooting = "rebooting"
+
 // reboot takes a node away between two times, and returns when the scheduler reports it down. The exporter and the
 // scheduler each take up to three minutes to see it again.
 func (p planner) reboot(n *node, from, to int64) (down Span) {
 	down = Span{from + p.rng.between(40*second, 3*minute), to + p.rng.between(0, 3*minute)}
-	n.silent.add(from, to+p.rng.between(0, 3*minute), "")
+	n.silent.add(from, to+p.rng.between(0, 3*minute), rebooting)
 	n.down.add(down.From, down.To, "")
 	return down
 }

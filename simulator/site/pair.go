@@ -46,6 +46,9 @@ type target struct {
 	// version lets scrapes reuse a page, which makes a month many times cheaper. Two times may have the same version
 	// only if expose does the same at both.
 	version func(t int64) int64
+
+	unscraped         [Replicas]timeline // The replica is down.
+	lacksStaleMarkers bool
 }
 
 // page is what a target exposes.
@@ -88,7 +91,7 @@ func (p *page) seriesOf(metric string, pairs ...string) *Series {
 type scraper struct {
 	replica int
 	offset  int64
-	last    []line // Those of the previous scrape.
+	last    []line // Those of the previous scrape, if they need stale markers.
 }
 
 // store appends the samples of a scrape, and a stale marker to each series that has disappeared.
@@ -121,7 +124,12 @@ func (tg target) scrape(rng random) (all []*Series) {
 	for round := tg.life.From; round < tg.life.To+ScrapeInterval; round += ScrapeInterval {
 		for _, s := range scrapers {
 			t := round + s.offset
-			if !tg.life.contains(t) {
+			// A server that is down forgets which series it has had.
+			isDown := tg.unscraped[s.replica].contain(t)
+			if isDown || tg.lacksStaleMarkers {
+				s.last = nil
+			}
+			if isDown || !tg.life.contains(t) {
 				s.store(nil, t)
 				continue
 			}
@@ -157,6 +165,11 @@ func (c *changes) addNode(n *node) {
 	c.add(n.life)
 	for _, entry := range slices.Concat(n.silent, n.down, n.closed, n.conditions, n.taints) {
 		c.add(entry.Span)
+	}
+	for _, i := range n.instances {
+		for _, j := range i.jobs {
+			c.add(j.Span, Span{j.stoppedAt, j.To})
+		}
 	}
 	for gpu := range gpusPerNode {
 		for _, x := range n.xids[gpu] {

@@ -7,6 +7,7 @@
 // (operations.go, reservations.go), and then places jobs around that (jobs.go). truth.go draws the balance. An HA pair
 // (pair.go) scrapes the resulting metrics (metrics.go). With Config.Training, runs.go places the jobs instead, and
 // runmetrics.go adds their metrics. conventions.go has the names by which the metrics know nodes, jobs and teams.
+// monitoring.go and mig.go add gaps and MIG instances, and shown.go says what the metrics then show of each job.
 //
 // Times and durations are in milliseconds, and times count from the Unix epoch.
 package site
@@ -44,8 +45,9 @@ type Config struct {
 
 	// Cluster numbers the sites of one fleet from 1, and gives each its own nodes. The history stays the same.
 	Cluster int
-	// Conventions cannot be combined with Training.
+	// Conventions and Monitoring cannot be combined with Training.
 	Conventions
+	Monitoring
 	// TargetLabels adds team="sre" to the scheduler's series, and team="platform" to those of the exporters. The
 	// history stays the same.
 	TargetLabels bool
@@ -113,6 +115,8 @@ type node struct {
 	name, rack    string
 	life          Span // In which the scheduler lists it.
 	usesDRA       bool
+	lacksExporter bool
+	instances     []*instance
 	reservedFor   *job // If set, it runs no other job.
 	showsSpinning bool // Its exporter also reports memory activity and energy. It needs reservedFor.
 
@@ -154,6 +158,7 @@ type Site struct {
 	jobs     []*job // Sorted by their start.
 	runs     []*run // Sorted by their submission.
 	failures []*Failure
+	outages  outages
 	jobIDs   int // How many have been given out.
 }
 
@@ -174,6 +179,9 @@ func New(cfg Config) (*Site, error) {
 	if cfg.Training && cfg.Conventions != (Conventions{}) {
 		return nil, fmt.Errorf("training runs have no conventions, but got %+v", cfg.Conventions)
 	}
+	if cfg.Training && cfg.Monitoring != (Monitoring{}) {
+		return nil, fmt.Errorf("training runs have only the default monitoring, but got %+v", cfg.Monitoring)
+	}
 	for _, op := range cfg.Operations {
 		if !slices.Contains(Operations(cfg.Scheduler), op) {
 			return nil, fmt.Errorf("%s has no operation %q", cfg.Scheduler, op)
@@ -184,8 +192,14 @@ func New(cfg Config) (*Site, error) {
 	for i := range cfg.Nodes {
 		s.newNode(s.span).rack = fmt.Sprint("rack-", i/nodesPerRack+1)
 	}
-	rng := random{rand.New(rand.NewPCG(cfg.Seed, 0))}
+	rng := newRandom(cfg.Seed, 0)
 	s.planOperations(rng)
+	s.planOutages()
+	if cfg.MIG {
+		ofInstances := newRandom(cfg.Seed, streamOfInstances)
+		s.divideGPUs(ofInstances)
+		s.placeInstanceJobs(ofInstances)
+	}
 	if cfg.Training {
 		s.placeRuns(rng)
 	} else {

@@ -42,20 +42,51 @@ func isSameSeries(a, b *Series) bool {
 
 func TestReusedPagesAreCurrent(t *testing.T) {
 	for _, scheduler := range []Scheduler{Kubernetes, Slurm} {
-		t.Run(string(scheduler), func(t *testing.T) {
-			cfg := testConfig(scheduler)
-			cfg.Training = true
-			scrape := func(reuses bool) (all []*Series) {
-				rng := random{rand.New(rand.NewPCG(1, 1))}
-				for _, tg := range newSite(t, cfg).targets(rng) {
-					if !reuses {
-						tg.version = everChanging
+		training, divided := testConfig(scheduler), testConfig(scheduler)
+		training.Training = true
+		divided.Monitoring = Monitoring{MIG: true, Outages: true}
+		divided.TeamLabel = OnNamespace
+		for name, cfg := range map[string]Config{"training": training, "MIG and outages": divided} {
+			t.Run(string(scheduler)+"/"+name, func(t *testing.T) {
+				scrape := func(reuses bool) (all []*Series) {
+					rng := random{rand.New(rand.NewPCG(1, 1))}
+					for _, tg := range newSite(t, cfg).targets(rng) {
+						if !reuses {
+							tg.version = everChanging
+						}
+						all = append(all, tg.scrape(rng)...)
 					}
-					all = append(all, tg.scrape(rng)...)
+					return all
 				}
-				return all
+				require.True(t, slices.EqualFunc(scrape(true), scrape(false), isSameSeries))
+			})
+		}
+	}
+}
+
+// If every source works, the metrics show just what the teams owe. Otherwise that lies within the charges' bounds.
+func TestChargesBoundBills(t *testing.T) {
+	for name, m := range map[string]Monitoring{
+		"complete": {MIG: true},
+		"gaps":     {MIG: true, LacksExporters: true, Outages: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			cfg := testConfig(Kubernetes)
+			cfg.Operations = []Operation{Crash, GPUFailure, UpgradeByDrain}
+			cfg.Monitoring = m
+			s := newSite(t, cfg)
+			var least, most, owed float64
+			for _, c := range s.Charges() {
+				least += c.Least
+				most += c.Most
 			}
-			require.True(t, slices.EqualFunc(scrape(true), scrape(false), isSameSeries))
+			for _, bill := range s.Bills() {
+				owed += bill.Hours
+			}
+			const rounding = 0.001
+			require.Less(t, least, owed*(1+rounding))
+			require.Greater(t, most, owed*(1-rounding))
+			require.Equal(t, m.Outages, most > least*(1+rounding))
 		})
 	}
 }

@@ -49,14 +49,14 @@ func (s *Site) Bills() map[string]Bill {
 		if s.cfg.Scheduler == Slurm && j.To-j.From < minute {
 			bill.BriefGPUs += j.numGPUs()
 		}
-		for n, gpu := range j.gpus {
-			paid := Span{j.From, min(j.blockedFrom(), j.soundUntil(n, gpu))}
-			bill.Hours += paid.hours()
-			if !n.usesDRA && !s.cfg.WithoutSchedulerMetrics {
+		for h := range j.holdings {
+			paid := Span{j.From, h.paidUntil(j)}
+			bill.Hours += h.share * paid.hours()
+			if !h.node.usesDRA && !s.cfg.WithoutSchedulerMetrics {
 				continue
 			}
-			for _, silence := range n.silent {
-				bill.HiddenHours += paid.intersect(silence.Span).hours()
+			for _, silence := range h.node.silent {
+				bill.HiddenHours += h.share * paid.intersect(silence.Span).hours()
 			}
 		}
 		bills[j.team] = bill
@@ -67,17 +67,20 @@ func (s *Site) Bills() map[string]Bill {
 // addBlockedTime charges each failure with the jobs that it has stopped.
 func (s *Site) addBlockedTime() {
 	for _, j := range s.jobs {
-		for n, gpu := range j.gpus {
-			if blocked := (Span{j.blockedFrom(), j.soundUntil(n, gpu)}).hours(); blocked > 0 {
-				j.stoppedBy.BlockedHours += blocked
+		for h := range j.holdings {
+			if blocked := (Span{j.blockedFrom(), j.soundUntil(h.node, h.gpu)}).hours(); blocked > 0 {
+				j.stoppedBy.BlockedHours += h.share * blocked
 				j.stoppedBy.BlockedGPUs++
 			}
-			if j.blockedFrom() < j.To && !n.silent.contain(j.stoppedAt) {
+			if j.blockedFrom() < j.To && !h.node.silent.contain(j.stoppedAt) {
 				j.stoppedBy.HasWitness = true
 			}
 		}
 	}
 }
+
+// paidUntil returns when a failure has ended the job's bill for a holding, or else the job's end.
+func (h holding) paidUntil(j *job) int64 { return min(j.blockedFrom(), j.soundUntil(h.node, h.gpu)) }
 
 // blockedFrom returns when a failure has stopped the job at work, or else the job's end.
 func (j *job) blockedFrom() int64 {
