@@ -71,7 +71,7 @@ func (s *score) compareTeams(charges []site.Charge, billed map[string]float64) {
 		sum := sums[c.Team]
 		sums[c.Team] = site.Charge{
 			Team: c.Team, Least: sum.Least + max(0, c.Least-c.Teamless), Most: sum.Most + c.Most, Later: sum.Later + c.Later,
-			Unnoticed: sum.Unnoticed + c.Unnoticed, Edges: sum.Edges + c.Edges,
+			Edges: sum.Edges + c.Edges,
 		}
 		isBrief := c.Most <= c.Edges*gpuHours(1, step)/2 // It may be in no list of jobs.
 		if c.Teamless > 0 || isBrief {
@@ -93,10 +93,7 @@ func (s *score) compareCharge(kind string, want site.Charge, billed float64) {
 		return
 	}
 	excuse := ""
-	switch {
-	case excess > 0 && excess <= want.Unnoticed:
-		excuse = "booked before the scheduler noticed"
-	case shortfall > 0 && shortfall <= want.Later:
+	if shortfall > 0 && shortfall <= want.Later { // The model does not go back to bill that time.
 		excuse = "confirmed only after the scheduler's outage"
 	}
 	s.note(kind, excuse, fmt.Sprintf("billed %.2f GPU-hours for %+v", billed, want))

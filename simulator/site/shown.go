@@ -25,8 +25,6 @@ type Charge struct {
 	Teamless float64
 	// Later is the part of Least that only the scheduler's return from an outage confirms.
 	Later float64
-	// Unnoticed is the time from a crash until the scheduler notices it. It is not in Most.
-	Unnoticed float64
 	// Edges counts the starts and ends of what is shown, each with the GPUs that it concerns.
 	Edges float64
 }
@@ -131,8 +129,6 @@ func (w witness) addTo(c *Charge) {
 		}
 		c.Most += most
 		c.Teamless += most * boolToFloat(w.isSlurm && isUnlisted && listedAt == 0)
-		isCrashed := runs && !mayBeOwed && w.job.stoppedBy != nil && w.job.stoppedBy.Unnoticed > 0
-		c.Unnoticed += hours * boolToFloat(isCrashed)
 		if isOwed != wasOwed && t > w.job.From && t < paidUntil {
 			c.Edges += w.share
 		}
