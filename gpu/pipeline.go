@@ -69,7 +69,8 @@ func newPipeline(spec *Spec) *pipeline {
 	return p
 }
 
-func (p *pipeline) isEmpty() bool { return len(p.inventory.Devices) == 0 }
+// isEmpty reports whether neither an exporter nor a scheduler knows of a GPU.
+func (p *pipeline) isEmpty() bool { return len(p.inventory.Devices) == 0 && !p.step.CountsGPUs() }
 
 // decisions holds what operators have told the model.
 type decisions struct {
@@ -86,14 +87,15 @@ func (p *pipeline) run(in *source.Input, decided decisions, out *output.Writer) 
 }
 
 func (p *pipeline) runStep(at int64, in *source.Input, decided decisions, out *output.Writer) {
+	wasEmpty := p.isEmpty()
 	p.inventory.Observe(at, in)
 	p.inventory.Update()
-	if p.isEmpty() {
+	if wasEmpty && p.isEmpty() {
 		p.digests = nil
 		return
 	}
 
-	// The step at which the inventory becomes empty is recorded too, so that a restore finds it empty.
+	// The step at which the pipeline becomes empty is recorded too, so that a restore finds it empty.
 	out.Time = at
 	p.findings.Advance()
 	p.applyNames()
@@ -125,6 +127,9 @@ func (p *pipeline) runStep(at int64, in *source.Input, decided decisions, out *o
 	for id, heard := range p.step.Silences {
 		out.SaveOfFleet(recordSilence, source.Seconds(heard), "id", id)
 	}
+	if len(p.inventory.Devices) == 0 && !p.isEmpty() { // See checkpoint.isEmpty.
+		out.Digest("", "scheduled")
+	}
 	addDigests(out, digestBefore, p.digests)
 	p.digests = out.TakeDigests()
 	addDigests(out, digestAfter, p.digests)
@@ -155,6 +160,9 @@ type checkpoint struct {
 	records   output.Records
 	digests   output.Digests // Empty if another version has written it.
 }
+
+// isEmpty reports whether there is nothing to restore. A tenant whose GPUs only a scheduler knows has just digests.
+func (c *checkpoint) isEmpty() bool { return len(c.inventory) == 0 && len(c.digests) == 0 }
 
 // A new pipeline gets the state of a checkpoint from load, loadHistory and restore, in this order.
 

@@ -277,7 +277,7 @@ func (r *Recorder) restore(ctx context.Context, query rules.QueryFunc, step int6
 	p := newPipeline(r.spec)
 	p.onlyFinds = r.onlyFinds
 	p.load(c)
-	if !p.isEmpty() {
+	if !c.isEmpty() {
 		if len(c.digests) == 0 {
 			r.opts.Logger.Warn("the GPU model has no checkpoint of this version, so it keeps the GPU inventory but "+
 				"may forget earlier faults", "step", cliutil.Time(step), "version", output.CheckpointVersion)

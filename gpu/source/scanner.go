@@ -25,7 +25,7 @@ import (
 type Input struct {
 	Steps   rules.Steps
 	tables  [][]Row // One for each read. The tables of presence come first, because they add GPUs to the GPU inventory.
-	HasGPUs bool    // Some row shows a GPU.
+	HasGPUs bool    // Some row shows a GPU, or counts those of a node.
 	Signals []*Row
 }
 
@@ -71,7 +71,7 @@ func NewScanner(cfg Config, readers []Reader, maxBytes int64) *Scanner {
 }
 
 // ReadFields starts a run, and reads the fields that have any of the wanted traits. The fields of schedulers are read
-// only if a GPU is reporting or in the GPU inventory.
+// only if the tenant has GPUs.
 func (s *Scanner) ReadFields(
 	ctx context.Context, query rules.QueryFunc, wanted Trait, steps rules.Steps, hasInventory bool,
 ) (*Input, error) {
@@ -129,6 +129,15 @@ func (s *Scanner) ReadFields(
 		}
 	}
 
+	for _, r := range ofSchedulers {
+		if !in.HasGPUs && !hasInventory && r.countsGPUs() {
+			rows, err := s.read(ctx, query, r, steps, nil)
+			if err != nil {
+				return nil, err
+			}
+			in.HasGPUs = len(rows) > 0
+		}
+	}
 	if in.HasGPUs || hasInventory {
 		if err := readAll(ofSchedulers); err != nil {
 			return nil, err
@@ -213,6 +222,11 @@ func (s *Scanner) readEach(
 
 // IsFlooded reports whether a read of the current run has left out series, because it had too many.
 func (s *Scanner) IsFlooded() bool { return len(s.thinned) > 0 }
+
+// countsGPUs reports whether a scheduler's rows say that a node has GPUs, or that a workload has some of them.
+func (r *Read) countsGPUs() bool {
+	return r.Field == FieldNodeCapacity || r.Field == FieldRequest || r.Field == fieldClaimDevice
+}
 
 func (r *Read) isOptional() bool { return r.Custom || r.Traits&isSignal != 0 }
 

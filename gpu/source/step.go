@@ -230,6 +230,16 @@ func (s *Step) dropSuperseded() {
 	}
 }
 
+// CountsGPUs reports whether a scheduler says that any node has GPUs.
+func (s *Step) CountsGPUs() bool {
+	for _, facts := range s.NodeFacts {
+		if slices.ContainsFunc(facts, func(r *Row) bool { return r.countsGPUs() && r.Value > 0 }) {
+			return true
+		}
+	}
+	return false
+}
+
 // IsRunning reports whether the scheduler of a node says that a pod or job runs, there or elsewhere.
 func (s *Step) IsRunning(node NodeKey, key WorkloadKey) bool {
 	return len(s.On(s.Running, node, key)) > 0
