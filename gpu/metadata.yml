@@ -50,7 +50,7 @@ gpu_workload_busy_ratio: A workload's share of the GPU times its utilization.
 gpu_workload_power_watts: A workload's share of the GPU's power.
 gpu_workload_memory_used_bytes: Memory in use on the GPU, or on the MIG instances, that a workload has to itself.
 gpu_activity_timestamp_seconds: When a GPU that idles or looks hung last worked.
-workload_hang_timestamp_seconds: The time of a step at which a hang of a workload has become certain.
+workload_hang_timestamp_seconds: The time of a step at which a hang has ended without a return to work.
 workload_ignores_stalls: 1 for each workload that has opted out of the alert for stalls.
 workload_replicas: Independent replicas of a service that hold GPUs.
 gpu_busy_clock_hertz: Clock of a GPU, with the labels of each workload that is busy on it.

@@ -17,6 +17,7 @@ type taskKey struct {
 type hang struct {
 	since     int64
 	isCertain bool
+	isBlocked bool // A failure explains it.
 }
 
 // IsStalled reports whether a busy GPU hangs, as far as this step and later ones show.
@@ -30,16 +31,8 @@ func (t *Tracker) FindHangs(gpus []*allocation.GPU, isBlocked func(allocation.Jo
 	previous := t.hangs
 	t.hangs = map[taskKey]hang{}
 	confirm := func(key taskKey, h hang) {
-		j := key.job
-		if isBlocked(j) {
-			return
-		}
-		s := finding.Subject{Kind: finding.Stalled, Cluster: j.Cluster, GPU: key.gpuID, Peers: j.PeerGroup}
+		s := finding.Subject{Kind: finding.Stalled, Cluster: key.job.Cluster, GPU: key.gpuID, Peers: key.job.PeerGroup}
 		t.findings.Add(finding.Finding{Subject: s, From: h.since})
-		if j.Name != "" {
-			out.MaxTotal(metricHang, source.Seconds(t.step.Time),
-				"cluster", j.Cluster, "namespace", j.Namespace, "workload", j.Name)
-		}
 	}
 
 	for _, d := range gpus {
@@ -57,7 +50,8 @@ func (t *Tracker) FindHangs(gpus []*allocation.GPU, isBlocked func(allocation.Jo
 			if !ok {
 				continue
 			}
-			if h.isCertain && !last.isCertain {
+			h.isBlocked = isBlocked(k.Job)
+			if h.isCertain && !last.isCertain && !h.isBlocked {
 				confirm(key, h)
 			}
 			t.hangs[key] = h
@@ -66,8 +60,14 @@ func (t *Tracker) FindHangs(gpus []*allocation.GPU, isBlocked func(allocation.Jo
 	}
 	// The rest have gone idle or away, as at a timeout. A training checkpoint would have ended in work.
 	for key, h := range previous {
+		if h.isBlocked || isBlocked(key.job) {
+			continue
+		}
 		if !h.isCertain {
 			confirm(key, h)
+		}
+		if j := key.job; j.Name != "" {
+			out.MaxTotal(metricHang, source.Seconds(t.step.Time), j.Labels("cluster", j.Cluster)...)
 		}
 	}
 }
@@ -98,13 +98,15 @@ func (t *Tracker) hangOf(d *allocation.GPU, k Task) (h hang, ok bool) {
 
 func (h hang) save(out *output.Writer, d *allocation.GPU, j allocation.Job) {
 	out.Begin(d.Location())
-	out.Save(recordHang, source.Seconds(h.since), j.Labels("certain", output.Flag(h.isCertain))...)
+	pairs := j.Labels("certain", output.Flag(h.isCertain), "blocked", output.Flag(h.isBlocked))
+	out.Save(recordHang, source.Seconds(h.since), pairs...)
 }
 
 func hangsIn(records []output.Record) map[taskKey]hang {
 	hangs := map[taskKey]hang{}
 	for _, r := range records {
-		hangs[taskKey{r.Get("uuid"), allocation.JobIn(r)}] = hang{since: r.Time(), isCertain: r.Has("certain")}
+		key := taskKey{r.Get("uuid"), allocation.JobIn(r)}
+		hangs[key] = hang{since: r.Time(), isCertain: r.Has("certain"), isBlocked: r.Has("blocked")}
 	}
 	return hangs
 }

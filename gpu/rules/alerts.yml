@@ -537,7 +537,7 @@ groups:
           action: Check the node's power limits, power supplies and cooling. Replace it in the job if they are in order.
       # This fires half an hour into a hang. Unlike "for", the count is not reset by a missed scrape, or by a rank that
       # stirs for a moment. A job whose steps have stopped may also be idle. The last part is for repeated hangs, which
-      # a timeout may keep short. The ranks of one hang are found within a few minutes of each other.
+      # a timeout may keep short. The ranks of one hang end within a few minutes of each other.
       - alert: GPUWorkloadStalled
         expr: |
           (
