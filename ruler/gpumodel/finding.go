@@ -16,9 +16,6 @@ import (
 // A correction applies all findings about its steps, because it looks ahead; see package finding. This file queues the
 // steps that have been stored without a finding, or with one that no longer holds.
 
-// causeFinding is how bills name the cause of a correction for a finding.
-const causeFinding = "a failure or hang that was found later"
-
 // gapsOf returns the steps that some findings of one live step cover, by cluster. They include that step, which gets
 // the stale markers of the series that the correction adds.
 func gapsOf(tenant string, findings []finding.Finding) []late.Gap {
@@ -26,7 +23,8 @@ func gapsOf(tenant string, findings []finding.Finding) []late.Gap {
 	for _, f := range findings {
 		if g, ok := gaps[f.Cluster]; !ok || f.From < g.MinTime {
 			gaps[f.Cluster] = late.Gap{
-				Group: ID(tenant), Cluster: f.Cluster, MinTime: f.From, MaxTime: f.Step, Causes: []string{causeFinding},
+				Group: ID(tenant), Cluster: f.Cluster, MinTime: f.From, MaxTime: f.Step,
+				Causes: []string{recompute.CauseFinding},
 			}
 		}
 	}

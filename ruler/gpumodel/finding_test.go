@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -16,8 +17,11 @@ import (
 
 	"github.com/varvedb/varve/blocks/late"
 	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/allocation"
 	"github.com/varvedb/varve/gpu/gputest"
+	"github.com/varvedb/varve/pkg/loop"
 	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/ruler/gpumodel"
 	"github.com/varvedb/varve/ruler/internal/rulertest"
 )
 
@@ -174,6 +178,32 @@ func TestOverlappingFindingsComeToAnEnd(t *testing.T) {
 		require.Equal(t, 8*12.0, gpuMinutes(w, "stalled", 69))
 		require.LessOrEqual(t, w.Replaced, 2*70*time.Minute)
 		requireSameAsBackfill(w, 69)
+	})
+}
+
+// The correction for a lagging sender takes longer than the time between two findings.
+func TestFindingsDoNotStarveALaggingSender(t *testing.T) {
+	rulertest.Simulate(t, func(t *testing.T, w *rulertest.World) {
+		lagging := late.Gap{
+			Group: gpumodel.ID("a"), MinTime: w.Minute(-60).UnixMilli(), MaxTime: w.Minute(-50).UnixMilli(), Lagging: true,
+		}
+		var once sync.Once
+		w.WithModel()
+		w.OnQuery(func(ctx context.Context, expr string) {
+			if expr == "count("+allocation.MetricReporting+")" {
+				once.Do(func() { _ = loop.Sleep(ctx, 5*time.Minute) })
+			}
+		})
+		for i := range 4 {
+			sendCase(w, fmt.Sprintf("gpus n1 %d ml/%c 0:training %d:hanging %d:training", i, 'a'+i, 1+3*i, 13+3*i))
+		}
+		w.Run("r")
+		w.Until(4.5)
+		_, err := late.Add(t.Context(), w.Bucket, "a", late.Entries{Gaps: []late.Gap{lagging}})
+		require.NoError(t, err)
+		w.Until(26.5)
+		w.RequireEmptyQueue()
+		require.Equal(t, 4*12.0, gpuMinutes(w, "stalled", 25))
 	})
 }
 

@@ -93,6 +93,7 @@ func (m *Model) Reach(t int64) int64 { return reach(m.Group.Rules, t) }
 const (
 	causeLateSamples = "late samples"
 	causeBackfill    = "a backfill"
+	CauseFinding     = "a failure or hang that was found later"
 )
 
 // Recomputer works off the tenants' queues of gaps, reports what is in them, and makes the backfills of requests. It is

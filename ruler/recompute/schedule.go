@@ -27,8 +27,8 @@ const (
 )
 
 // gapKind says why there is a gap. A tenant has one job of each kind at a time. They run side by side, except
-// that a fill waits for the gaps in its inputs, a check for the fill of its rule, and a laggingGap gives way to a
-// modelGap.
+// that a fill waits for the gaps in its inputs, a check for the fill of its rule, and a laggingGap gives way to an
+// urgent modelGap.
 type gapKind int
 
 const (
@@ -76,6 +76,12 @@ func (g *gap) kind() gapKind {
 		return laggingGap
 	}
 	return modelGap
+}
+
+// isUrgent reports whether a laggingGap gives way to g. A large fleet has findings so often that it would never finish.
+func (g *gap) isUrgent() bool {
+	onlyForFindings := len(g.Verdicts) == 0 && slices.Equal(g.Causes, []string{CauseFinding})
+	return g.kind() == modelGap && !onlyForFindings
 }
 
 // schedule decides which of a tenant's steps are computed, and when. It performs no I/O.

@@ -197,8 +197,8 @@ func (w *worker) save(ctx context.Context) error {
 func (w *worker) nextJob(ctx context.Context, kind gapKind) (work func()) {
 	s := &w.schedule
 	now := w.host.Now()
-	// A correction for a lagging sender gives way to an ordinary one, because Recomputer.modelParts admits only one.
-	yields := kind == laggingGap && w.jobs[modelGap] != nil
+	// A correction for a lagging sender gives way to an urgent one, because Recomputer.modelParts admits only one.
+	yields := kind == laggingGap && w.jobs[modelGap] != nil && slices.ContainsFunc(s.all(), (*gap).isUrgent)
 	if j := w.jobs[kind]; j != nil && (yields || s.rulesOf(j.gaps[0]) == nil) {
 		j.cancel()
 	}
