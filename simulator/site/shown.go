@@ -70,6 +70,14 @@ func (s *Site) witnessOf(j *job, h holding) witness {
 		unlisted = slices.Concat(unlisted, s.outages.partial)
 	}
 	w.silent, w.unlisted = h.node.silent.during(w.window), unlisted.during(w.window)
+	// A list of jobs is up to a minute old, so a start or an end just before an outage may be in none.
+	for i, outage := range w.unlisted {
+		for _, edge := range []int64{j.To, j.From} {
+			if w.isSlurm && (Span{outage.From - minute - ScrapeInterval, outage.From}).contains(edge) {
+				w.unlisted[i].From = edge
+			}
+		}
+	}
 	for _, l := range h.node.leftovers[h.gpu] {
 		if outage, isUnseen := unlisted.at(l.From); isUnseen && l.job != j {
 			w.rivalLabels.add(l.From, outage.To, "")
