@@ -278,12 +278,18 @@ func TestDashboardsOnExporterPages(t *testing.T) {
 			enc := remotewrite.NewEncoder(remotewrite.Protocol1)
 			boardWatts := 0.0
 			for _, s := range page {
-				enc.Series(series.AppendLabels(nil, s.Labels))
-				for i := range 5 {
-					enc.Sample(0, end.Add(time.Duration(i-4)*time.Minute).UnixMilli(), s.Values[0])
-				}
 				if s.Labels.Get("__name__") == "DCGM_FI_DEV_POWER_USAGE" {
 					boardWatts = max(boardWatts, s.Values[0])
+				}
+			}
+			for _, s := range page {
+				enc.Series(series.AppendLabels(nil, s.Labels))
+				increase := 0.0
+				if s.Labels.Get("__name__") == "DCGM_FI_DEV_TOTAL_ENERGY_CONSUMPTION" {
+					increase = boardWatts * 60_000 // Millijoules in a minute.
+				}
+				for i := range 5 {
+					enc.Sample(0, end.Add(time.Duration(i-4)*time.Minute).UnixMilli(), s.Values[0]+float64(i)*increase)
 				}
 			}
 			tenant.writeWithRetry(remotewrite.Protocol1, enc.Snappy())
