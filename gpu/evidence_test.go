@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/promql"
 	"github.com/prometheus/prometheus/promql/parser"
@@ -147,4 +148,20 @@ func TestReplacedXIDSeriesIsNoNewError(t *testing.T) {
 	o := gputest.Replay(t, defaultSpec(t, time.Minute), db, minute(0), minute(40))
 	assert.Equal(t, "10-12", o.Spans("varve:gpu_healthy == 0"))
 	assert.Equal(t, "15-40", o.Spans(`varve:gpu_xid_timestamp_seconds{xid="31"}`))
+}
+
+// The target lists no nodes, so its facts would not outlast a silence. The job ends between two of its scrapes.
+func TestEndOfOneFactSparesTheOthers(t *testing.T) {
+	t.Parallel()
+	db := memDB{}
+	one := func(int) float64 { return 1 }
+	scrapeEvery(t, db, `DCGM_FI_DEV_GPU_UTIL{UUID="a", Hostname="n1", gpu="0"}`, 15, 1200, one)
+	scrapeEvery(t, db, `slurm_node_drain_reason_info{node="n1", reason="PSU"}`, 240, 1300, one)
+	job := labels.FromStrings("__name__", "slurm_job_info", "job_id", "1")
+	db.Insert(promql.Series{Metric: job, Floats: []promql.FPoint{
+		{T: minute(0) + 485_000, F: 1}, {T: minute(0) + 565_000, F: math.Float64frombits(value.StaleNaN)},
+	}})
+	spec := defaultSpec(t, time.Minute)
+	assert.Equal(t, "1-20", gputest.Replay(t, spec, db, minute(0), minute(20)).Spans(`varve:node_fault{reason="PSU"}`))
+	gputest.RequireSameAfterRestarts(t, spec, db, 20, t.Name())
 }

@@ -61,6 +61,7 @@ func (f *feed) currentUntil() int64 {
 // updateFeeds puts the current facts of each target in place of the earlier ones. times has the rows of
 // fieldSampleTime.
 func (s *Step) updateFeeds(facts map[target][]*Row, times map[seriesKey]*Row) {
+	var doubtful []*feed // The earlier facts of their targets stay, if those outlast a silence.
 	for t, rows := range facts {
 		for f, rows := range splitBySite(t, rows) {
 			last := cmp.Or(s.feeds[f.feedKey], &feed{})
@@ -68,7 +69,9 @@ func (s *Step) updateFeeds(facts map[target][]*Row, times map[seriesKey]*Row) {
 			// If both servers of an HA pair miss a scrape, deduplication can end some series a step before the others.
 			lacksListTime := f.listTime == 0 && s.Since(last.listTime) < MinSilence
 			isFading := f.scrapes.areFadingSince(last.scrapes) && len(f.rows) < len(last.rows)
-			if !lacksListTime && !isFading {
+			if lacksListTime || isFading {
+				doubtful = append(doubtful, f)
+			} else {
 				s.feeds[f.feedKey] = f
 			}
 		}
@@ -78,6 +81,9 @@ func (s *Step) updateFeeds(facts map[target][]*Row, times map[seriesKey]*Row) {
 		f.hasLapsed = s.Since(min(f.currentUntil(), cmp.Or(f.scrapes.newest, f.heard))) > Lookback
 	}
 	s.dropSilentFeeds()
+	for _, f := range doubtful {
+		s.feeds[f.feedKey] = cmp.Or(s.feeds[f.feedKey], f)
+	}
 	s.dropReplacedFeeds()
 	s.dropSucceededFeeds()
 }
