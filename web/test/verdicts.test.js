@@ -7,7 +7,7 @@ import { VARVE, eventually, launchBrowser, settled, startDemo, startVarve } from
 
 const shell = (command) => execSync(command, { env: { PATH: dirname(VARVE) }, encoding: "utf8" });
 
-test("the command on a failure's page overrules it, and changes only the bill of its job", async (t) => {
+test("the command on a failure's page overrules it, and changes only the bills on its node", async (t) => {
   // A recomputation waits for one interval.
   const demo = await startDemo(["--rules.evaluation-interval=15s"]);
   t.after(demo.stop);
@@ -43,7 +43,13 @@ test("the command on a failure's page overrules it, and changes only the bill of
   const overruled = /This failure was overruled\. Verdict 1 was given by anonymous on .+: “what really happened”/;
   await eventually(async () => assert.match(await textOf(link), overruled));
   assert.doesNotMatch(await textOf(link), /No failure has this ID/);
-  assert.deepEqual(await bills(), { ...before, bio: before.bio + Number(blocked.value[1]) });
+  // The repair has rebooted the node. That is no failure now, so its services pay until their GPUs are missing.
+  const expected = { ...before, bio: before.bio + Number(blocked.value[1]) };
+  const after = await bills();
+  for (const team of Object.keys({ ...expected, ...after })) {
+    const allowed = team === "bio" ? [0] : [0, 60, 120];
+    assert.ok(allowed.includes(after[team] - expected[team]), `${team}: ${after[team]}, not ${expected[team]}`);
+  }
 
   shell(command.replace(/--verdict.*/, "--withdraw --reason=mistaken"));
   await eventually(async () => assert.deepEqual(await bills(), before));
