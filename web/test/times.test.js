@@ -9,8 +9,9 @@ const SEED = Number(process.env.VARVE_SEED ?? 1);
 const RANGES = ["1h", "7d", "30d", "1y"];
 const DAY_MINUTES = 24 * 60;
 
-// The browser's clock stands at minute 60, so the model's live steps, from minute 70 on, change no page.
-const origin = Math.floor(Date.now() / 60_000) * 60 - 70 * 60;
+// The browser's clock stands at minute 60, so the model's live steps, from minute 70 or later, change no page.
+// Minute 5, at which the first jobs start, is a full hour.
+const origin = Math.floor(Date.now() / 3600_000 - 65 / 60) * 3600 - 5 * 60;
 const at = (minute) => origin + 60 * minute;
 const utc = (minute) => new Date(at(minute) * 1000).toISOString().slice(11, 16);
 const END = 80;
