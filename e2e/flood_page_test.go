@@ -88,8 +88,12 @@ func TestXIDPagesDuringFlood(t *testing.T) {
 			}
 			floodStart := time.Now().Truncate(time.Minute).Add(time.Minute)
 			time.Sleep(time.Until(floodStart.Add(time.Second)))
+			sign := "varve:gpu_model_failed_reads"
+			if len(f.flags) > 0 { // What max_series admits fits into a read, but is too much for one GPU.
+				sign = "varve:gpu_model_skipped_series"
+			}
 			scrapeUntil("the model has read the flood", func() bool {
-				const query = "varve:gpu_model_failed_reads and on () varve:gpu_model_timestamp_seconds > "
+				query := sign + " and on () varve:gpu_model_timestamp_seconds > "
 				resp := s.get("/api/v1/query", url.Values{"query": {fmt.Sprint(query, floodStart.Unix())}})
 				return resp.Status == "success" && len(resp.result(t)) > 0 // A step may hold all memory of queries.
 			})
