@@ -17,7 +17,7 @@ import (
 const maxSuggestions = 5
 
 // CheckNames returns an error if the ledger has entries in the range or the months before, but none of the request's
-// team or cluster. A misspelled name must not look like a bill of 0.
+// team or cluster, there or in the months after. A misspelled name must not look like a bill of 0.
 func (s Scope) CheckNames(ctx context.Context, query rules.QueryFunc) error {
 	wanted := map[string]string{"cluster": s.Cluster, "team": s.Team}
 	if s.Cluster == "" && s.Team == "" {
@@ -25,14 +25,19 @@ func (s Scope) CheckNames(ctx context.Context, query rules.QueryFunc) error {
 	}
 
 	s.Cluster, s.Team = "", "" // Query all teams and clusters. s is a copy.
-	var known Amounts
+	var known, later Amounts
 	rd := NewReader(ctx, query)
 	all := s.WithHistory()
 	by := []string{"cluster", "team"}
 	rd.StartInstant(&known, s.SumOver(ledger.TeamSeconds, all.Length(), by), all.End)
+	// The range may precede a team's first job.
+	if after := min(HourEnd(s.Now).Sub(all.End), historyDays*24*time.Hour); after > 0 {
+		rd.StartInstant(&later, s.SumOver(ledger.TeamSeconds, after, by), all.End.Add(after))
+	}
 	if _, err := rd.Wait(); err != nil || len(known) == 0 {
 		return err
 	}
+	known = append(known, later...)
 
 	subject := "the ledger has"
 	if s.Restriction != "" {

@@ -151,7 +151,7 @@ export async function findPrevious(api: Client, run: Run) {
     user,
     search: baseName(run),
     start: start - LOOKBACK_DAYS * DAY,
-    end: start + HOUR, // Before its first run, a team is unknown to the ledger, which the API takes for a typo.
+    end: start,
   };
   // The filter lets more through: a search for train also finds pretrain, and an unknown user matches everybody.
   const identity = (r: Run) => [r.cluster, r.namespace, r.team, r.user, baseName(r)].join("\n");
