@@ -18,5 +18,5 @@ func TestRangeBeforeATeamsFirstJobIsNoTypo(t *testing.T) {
 	post := poster(t, s.handler(Settings{Currency: "EUR"}, monday.AddDate(0, 0, 7)))
 	firstHour := fmt.Sprintf("/?start=%d&end=%d&team=", monday.Unix(), monday.Unix()+3600)
 	post(firstHour+"late", http.StatusOK)
-	assert.Contains(t, post(firstHour+"ltae", http.StatusBadRequest), "the ledger has no team")
+	assert.Contains(t, post(firstHour+"nobody", http.StatusBadRequest), "the ledger has no team")
 }
