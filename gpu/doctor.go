@@ -136,7 +136,10 @@ func (m *Model) Diagnose(ctx context.Context, query rules.QueryFunc, at time.Tim
 	t := newPipeline(spec)
 	t.step.Config.Interval = step
 	out := output.New()
-	t.run(in, decisions{}, out)
+	out.Steps = steps
+	for at := steps.Start; at <= steps.End; at += steps.Interval {
+		t.runStep(at, in, decisions{}, out)
+	}
 	var computed promql.Matrix
 	_ = out.Flush(ctx, appendTo(&computed)) // That cannot fail.
 	hasEnded := func(s promql.Series) bool { return value.IsStaleNaN(s.Floats[len(s.Floats)-1].F) }

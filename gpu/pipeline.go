@@ -78,14 +78,7 @@ type decisions struct {
 	verdicts []failure.Verdict
 }
 
-// run adds the model's series at the steps of an input to out.
-func (p *pipeline) run(in *source.Input, decided decisions, out *output.Writer) {
-	out.Steps = in.Steps
-	for at := in.Steps.Start; at <= in.Steps.End; at += in.Steps.Interval {
-		p.runStep(at, in, decided, out)
-	}
-}
-
+// runStep adds the model's series at the next step of an input to out.
 func (p *pipeline) runStep(at int64, in *source.Input, decided decisions, out *output.Writer) {
 	wasEmpty := p.isEmpty()
 	p.inventory.Observe(at, in)

@@ -149,12 +149,30 @@ func (r *Recorder) advance(ctx context.Context, query rules.QueryFunc, steps rul
 	if r.scout != nil {
 		p.findings.Expect(r.scout.TakeFindings())
 	}
-	p.run(in, decided, r.out)
+	for at := steps.Start; at <= steps.End; at += steps.Interval {
+		if err := r.readComebacks(ctx, query, r.scanner, p, at); err != nil {
+			return false, err
+		}
+		p.runStep(at, in, decided, r.out)
+	}
 	if made := p.findings.Take(); r.scout == nil { // Otherwise, they have been applied.
 		r.made = append(r.made, made...)
 	}
 	active = r.out.Time >= steps.Start // The pipeline advances the output's time only at the steps that it records.
 	return active, nil
+}
+
+// readComebacks finds out what the schedulers that are silent at a past step go on to confirm.
+func (r *Recorder) readComebacks(
+	ctx context.Context, query rules.QueryFunc, scanner *source.Scanner, p *pipeline, step int64,
+) error {
+	if r.opts.Horizon == 0 {
+		return nil
+	}
+	if err := scanner.ReadComebacks(ctx, query, p.step, step, r.opts.Horizon); err != nil {
+		return fmt.Errorf("look ahead for the end of a scheduler's silence: %w", err)
+	}
+	return nil
 }
 
 // readActions returns the operator's actions since the last step, which may be 0. It looks back further, because an
@@ -286,6 +304,9 @@ func (r *Recorder) restore(ctx context.Context, query rules.QueryFunc, step int6
 			return err
 		}
 		if err := r.restoreSilences(ctx, query, p, c.records[recordSilence]); err != nil {
+			return err
+		}
+		if err := r.readComebacks(ctx, query, scanner, p, step); err != nil {
 			return err
 		}
 		steps := rules.Steps{Start: step, End: step, Interval: r.spec.cfg.Interval.Milliseconds()}

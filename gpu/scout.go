@@ -21,10 +21,8 @@ type scout struct {
 }
 
 func newScout(spec *Spec, opts Options) *scout {
-	opts.Horizon = 0
-	r := NewRecorder(spec, opts)
+	r := &Recorder{spec: spec, opts: opts, out: output.New(), onlyFinds: true}
 	r.out.Discards = true
-	r.onlyFinds = true
 	return &scout{Recorder: r}
 }
 

@@ -33,6 +33,7 @@ const (
 	Blocked Kind = "blocked" // A task was waiting for a failure.
 	Stalled Kind = "stalled" // A task was hung.
 	Held    Kind = "held"    // A job still had a silent GPU, although nothing confirmed that.
+	Listed  Kind = "listed"  // Workloads ran on while their scheduler was silent; see Log.followComebacks.
 )
 
 // Subject is a kind of finding, and what that is about. The fields that the kind does not need are empty.
@@ -123,6 +124,20 @@ func (l *Log) Advance() {
 		if _, isKnown := l.About(f.Subject); !isKnown && f.From <= l.step.Time {
 			l.current[f.key()] = f
 		}
+	}
+	l.followComebacks()
+}
+
+// followComebacks makes findings of what a scheduler confirms after a silence, so that the steps in between get
+// corrected. Package source applies them as if they were late samples, so they are not bound by Reach.
+func (l *Log) followComebacks() {
+	subject := Subject{Kind: Listed}
+	if since := l.step.LapsedSince; since != 0 {
+		l.made = append(l.made, Finding{Subject: subject, From: since, Step: l.step.Time})
+	}
+	delete(l.current, subject) // Its scout has found it, whether or not it confirms anything.
+	if since := l.step.ConfirmedSince(); since != 0 {
+		l.current[subject] = Finding{Subject: subject, From: since}
 	}
 }
 

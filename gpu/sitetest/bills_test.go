@@ -39,8 +39,7 @@ func TestBills(t *testing.T) {
 			s.compareCharge("job", c, ofJobs[c.Job])
 		}
 		s.wrong.fail(t)
-		t.Logf("score of %s: %+v; %d jobs; wrong: %s; tolerated: %s",
-			t.Name(), cfg.Monitoring, len(charges), s.wrong, s.tolerated)
+		t.Logf("score of %s: %+v; %d jobs; wrong: %s", t.Name(), cfg.Monitoring, len(charges), s.wrong)
 	})
 }
 
@@ -70,8 +69,7 @@ func (s *score) compareTeams(charges []site.Charge, billed map[string]float64) {
 	for _, c := range charges {
 		sum := sums[c.Team]
 		sums[c.Team] = site.Charge{
-			Team: c.Team, Least: sum.Least + max(0, c.Least-c.Teamless), Most: sum.Most + c.Most, Later: sum.Later + c.Later,
-			Edges: sum.Edges + c.Edges,
+			Team: c.Team, Least: sum.Least + max(0, c.Least-c.Teamless), Most: sum.Most + c.Most, Edges: sum.Edges + c.Edges,
 		}
 		isBrief := c.Most <= c.Edges*gpuHours(1, step)/2 // It may be in no list of jobs.
 		if c.Teamless > 0 || isBrief {
@@ -89,14 +87,9 @@ func (s *score) compareTeams(charges []site.Charge, billed map[string]float64) {
 func (s *score) compareCharge(kind string, want site.Charge, billed float64) {
 	tolerance := want.Edges * gpuHours(1, edgeError)
 	excess, shortfall := billed-want.Most-tolerance, want.Least-tolerance-billed
-	if excess <= 0 && shortfall <= 0 {
-		return
+	if excess > 0 || shortfall > 0 {
+		s.note(kind, "", fmt.Sprintf("billed %.2f GPU-hours for %+v", billed, want))
 	}
-	excuse := ""
-	if shortfall > 0 && shortfall <= want.Later { // The model does not go back to bill that time.
-		excuse = "confirmed only after the scheduler's outage"
-	}
-	s.note(kind, excuse, fmt.Sprintf("billed %.2f GPU-hours for %+v", billed, want))
 }
 
 func TestCompareTeams(t *testing.T) {

@@ -17,7 +17,7 @@ func (s *Step) joinClaims(feeds []*feed) {
 	reads := map[*Read]*Read{}
 	for _, f := range feeds {
 		consumers := f.claimConsumers()
-		if len(consumers) == 0 || f.hasLapsed {
+		if len(consumers) == 0 {
 			continue
 		}
 		isOfCluster := func(r *Row) bool { return r.feed.cluster == f.cluster }
@@ -39,7 +39,7 @@ func (s *Step) joinClaims(feeds []*feed) {
 		}
 	}
 	for _, r := range requests {
-		s.indexFact(r)
+		s.indexUnlessLapsed(r)
 	}
 }
 

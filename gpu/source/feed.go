@@ -15,10 +15,12 @@ type target struct{ scheduler, cluster, scrapeJob, instance string }
 
 func (s *Step) targetOf(r *Row) target {
 	return target{
-		scheduler: cmp.Or(r.Scheduler, r.Name), cluster: r.First(s.Config.ClusterLabels),
+		scheduler: r.schedulerName(), cluster: r.First(s.Config.ClusterLabels),
 		scrapeJob: r.Get(model.JobLabel), instance: r.Get(model.InstanceLabel),
 	}
 }
+
+func (r *Read) schedulerName() string { return cmp.Or(r.Scheduler, r.Name) }
 
 // feedKey identifies a feed. Targets of two sites can be alike in all but an external label, whatever it is called.
 // Such a label is on every fact of its target, so the labels that all those facts have are taken for the site's.
@@ -61,6 +63,7 @@ func (f *feed) currentUntil() int64 {
 // updateFeeds puts the current facts of each target in place of the earlier ones. times has the rows of
 // fieldSampleTime.
 func (s *Step) updateFeeds(facts map[target][]*Row, times map[seriesKey]*Row) {
+	lapsed := slices.DeleteFunc(slices.Collect(maps.Values(s.feeds)), func(f *feed) bool { return !f.hasLapsed })
 	var doubtful []*feed // The earlier facts of their targets stay, if those outlast a silence.
 	for t, rows := range facts {
 		for f, rows := range splitBySite(t, rows) {
@@ -77,8 +80,7 @@ func (s *Step) updateFeeds(facts map[target][]*Row, times map[seriesKey]*Row) {
 		}
 	}
 	for _, f := range s.feeds {
-		// Without stale markers, a feed is still heard for minutes after its last scrape.
-		f.hasLapsed = s.Since(min(f.currentUntil(), cmp.Or(f.scrapes.newest, f.heard))) > Lookback
+		f.hasLapsed = f.lapseTime() < s.Time
 	}
 	s.dropSilentFeeds()
 	for _, f := range doubtful {
@@ -86,6 +88,7 @@ func (s *Step) updateFeeds(facts map[target][]*Row, times map[seriesKey]*Row) {
 	}
 	s.dropReplacedFeeds()
 	s.dropSucceededFeeds()
+	s.endSilences(lapsed)
 }
 
 // fillFeed gives a new feed those of its facts that have not ended. That includes at least the newest.

@@ -10,7 +10,8 @@ import (
 )
 
 // Silence changes no fact. What a source has last said about nodes and namespaces stays until it says otherwise, or
-// until Config.Expiry. What it has said about workloads lapses after Lookback, because nobody must pay on old news.
+// until Config.Expiry. What it has said about workloads lapses after Lookback, because nobody must pay on old news;
+// but see comeback.go.
 
 // outlastsSilence reports whether a fact still holds once its feed has lapsed. That a node was listed and ready does
 // not: it would explain away a crash.

@@ -26,6 +26,8 @@ type Step struct {
 	Totals             []*Row                 // The parts of the schedulers' own totals, in the order of their reads.
 	ExporterPods       map[TargetKey]bool
 	FailedReads        []*Row // The rows of FieldFailedRead.
+	// LapsedSince is 0, unless a scheduler is back whose workloads had lapsed. It is then the time at which they did.
+	LapsedSince int64
 
 	readers []Reader
 	targets map[instanceKey][]*Row
@@ -33,7 +35,8 @@ type Step struct {
 	sites   map[labels.Label]bool // See findSites.
 
 	descriptions map[descriptionKey]*description
-	scrapes      map[target]*scrapes // Of the targets that say how GPUs are shared.
+	comebacks    map[feedKey]comeback // Of the lapsed feeds for which ReadComebacks has read ahead.
+	scrapes      map[target]*scrapes  // Of the targets that say how GPUs are shared.
 
 	// Resolve sets these.
 	gpuNodes       nodeIndex
@@ -47,7 +50,7 @@ type Step struct {
 func NewStep(cfg Config, readers []Reader) *Step {
 	return &Step{
 		Config: cfg, Thresholds: thresholdsOf(readers), readers: readers, feeds: map[feedKey]*feed{},
-		descriptions: map[descriptionKey]*description{},
+		descriptions: map[descriptionKey]*description{}, comebacks: map[feedKey]comeback{},
 	}
 }
 
@@ -128,9 +131,7 @@ func (s *Step) Advance(at int64, in *Input, observeGPU func(*Row)) {
 		f.gpuNodes, f.partOf = nil, nil
 		for i := range f.rows {
 			f.rows[i].IsLastKnown = f.currentUntil() < s.Time
-			if !f.hasLapsed || f.rows[i].outlastsSilence() {
-				s.indexFact(&f.rows[i])
-			}
+			s.indexUnlessLapsed(&f.rows[i])
 		}
 	}
 	s.joinClaims(feeds)
@@ -179,6 +180,17 @@ func (s *Step) nodeNamedBy(r *Row) string {
 		return r.Node(&s.Config)
 	}
 	return node
+}
+
+func (s *Step) indexUnlessLapsed(r *Row) {
+	switch {
+	case !r.feed.hasLapsed, r.outlastsSilence():
+	case s.isConfirmed(r):
+		r.IsLastKnown = r.Traits&ListsNodes != 0 // The workload is certain, but not all that its node has gone through.
+	default:
+		return
+	}
+	s.indexFact(r)
 }
 
 func (s *Step) indexFact(r *Row) {

@@ -142,6 +142,35 @@ func TestFindingsCorrectTheLedger(t *testing.T) {
 	}
 }
 
+// The silence is longer than any other finding reaches.
+func TestComebackCorrectsTheLedger(t *testing.T) {
+	const last = 84
+	input := []string{
+		"node n1,n2", "gpus n1 0-1 - 0:training", "pod n1 0- ml/a 2", "pod n2 0- ml/b 4", "pod n2 0-40 ml/c 1",
+		"interrupt 6-74 kube_",
+	}
+	for name, downtime := range map[string]struct{ from, to float64 }{
+		"steady": {}, "killed in the silence": {50.5, 50.5}, "down at the comeback": {72.5, 78.5},
+	} {
+		rulertest.SimulateCase(t, name, func(t *testing.T, w *rulertest.World) {
+			w.WithModel()
+			sendCase(w, input...)
+			m := w.Run("r")
+			if downtime.from > 0 {
+				w.Until(downtime.from)
+				m.Kill()
+				w.Until(downtime.to)
+				w.Run("r2")
+			}
+			w.Until(last + 1.5)
+			w.RequireEmptyQueue()
+			billed := w.Value(`sum(sum_over_time(varve:ledger_team_seconds{team="ml"}[3h])) / 60`, last)
+			require.Equal(t, (2+4)*(last+1.0)+21, billed)
+			requireSameAsBackfill(w, last)
+		})
+	}
+}
+
 // The backlog begins after the first steps that the finding has covered.
 func TestBacklogWithdrawsAFinding(t *testing.T) {
 	rulertest.Simulate(t, func(t *testing.T, w *rulertest.World) {

@@ -23,8 +23,6 @@ type Charge struct {
 	Least, Most float64
 	// Teamless is the time, up to Most, in which only an exporter has named a Slurm job, and nothing its team.
 	Teamless float64
-	// Later is the part of Least that only the scheduler's return from an outage confirms.
-	Later float64
 	// Edges counts the starts and ends of what is shown, each with the GPUs that it concerns.
 	Edges float64
 }
@@ -130,7 +128,6 @@ func (w witness) addTo(c *Charge) {
 			w.unended.contains(t)
 
 		c.Least += hours * boolToFloat(isOwed)
-		c.Later += hours * boolToFloat(isOwed && isLater)
 		most := hours * boolToFloat(mayBeOwed)
 		if w.isVague && isUnlisted && (!isRemembered || !runs) {
 			most /= w.share
