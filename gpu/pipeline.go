@@ -193,7 +193,7 @@ func (p *pipeline) restore(c *checkpoint, in *source.Input) {
 	p.progress.Restore(c.records)
 	// In a checkpoint of another version, a lack of records does not show a healthy fleet. The nodes then count as new.
 	if len(c.digests) > 0 || failure.HasRecords(c.records) {
-		p.failures.Restore(p.allocation.Hosts, c.records)
+		p.failures.Restore(p.allocation, c.records)
 	}
 	p.runs.Restore(c.records)
 }

@@ -83,6 +83,7 @@ type Tracker struct {
 	byID       map[string]*GPU
 	hostOfFact map[source.NodeKey]*Host // By the names that the facts of schedulers have for the nodes.
 	unseen     map[source.NodeKey]*Host // Likewise, for the nodes that have no GPU in the GPU inventory.
+	models     map[string]bool          // Those of the GPU inventory.
 	clusters   []string                 // Up to two of the clusters that have GPUs.
 	jobHosts   map[jobHostKey]int64     // The last step at which each set of pods ran a job.
 }
@@ -121,6 +122,7 @@ func (t *Tracker) Run(devices []*inventory.Device, hasFailed func(*GPU) bool, ou
 		t.findJobHosts(h)
 	}
 	t.findUnseenHosts()
+	t.findWorkerPods()
 	for _, h := range t.Hosts {
 		t.allocate(h)
 		if !h.Ready && !h.Down { // No scheduler reports the node's state.

@@ -258,7 +258,8 @@ func (t *Tracker) recordIncompleteNodes(out *output.Writer) {
 	alike := map[kind][]*Host{}
 	for _, h := range t.Hosts {
 		if h.Node != "" {
-			key := kind{h.Cluster, h.First().Model}
+			_, model := h.RackAndModel()
+			key := kind{h.Cluster, model}
 			alike[key] = append(alike[key], h)
 		}
 	}

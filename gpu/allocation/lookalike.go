@@ -2,7 +2,7 @@ package allocation
 
 import (
 	"cmp"
-	"maps"
+	"regexp"
 	"slices"
 
 	"github.com/varvedb/varve/gpu/source"
@@ -11,48 +11,103 @@ import (
 // A node that seems to have no exporter may have one that knows it by another name, or in another cluster. Nothing
 // proves that, so it changes no price. It only keeps the same time from being counted under both names.
 
-// lookalikes holds the nodes of the GPU inventory that a scheduler may know under other names.
+// lookalikes holds the nodes that a scheduler may know under other names.
 type lookalikes struct {
-	undescribed []*Host                     // No scheduler mentions them. They are sorted.
-	leased      map[source.WorkloadKey]bool // The workloads that hold their GPUs.
+	step        *source.Step
+	undescribed []*Host                     // Those of the GPU inventory that no scheduler mentions, sorted.
+	leased      map[source.WorkloadKey]bool // The workloads that hold GPUs of nodes that their scheduler does not know.
 	byName      map[string][]*Host          // All nodes, by their short names.
 }
 
 func (t *Tracker) findLookalikes() lookalikes {
-	x := lookalikes{leased: map[source.WorkloadKey]bool{}, byName: map[string][]*Host{}}
-	for _, key := range slices.SortedFunc(maps.Keys(t.Hosts), compareNodes) {
-		h, name := t.Hosts[key], source.ShortName(key.Node)
+	x := lookalikes{step: t.step, leased: map[source.WorkloadKey]bool{}, byName: map[string][]*Host{}}
+	for _, h := range t.allHosts() {
+		name := source.ShortName(h.Node)
 		x.byName[name] = append(x.byName[name], h)
-		if h.Listed || len(h.requests) > 0 {
-			continue
+		isDescribed := h.Listed || len(h.requests) > 0
+		if !isDescribed && len(h.GPUs) > 0 {
+			x.undescribed = append(x.undescribed, h)
 		}
-		x.undescribed = append(x.undescribed, h)
 		for _, d := range h.GPUs {
 			for _, l := range d.Leases {
-				x.leased[l.Key] = true
+				isInPod := l.Key.IsJob() && h.ListTime == 0 && !h.hasRequest(l.Key)
+				if !isDescribed || isInPod {
+					x.leased[l.Key] = true
+				}
 			}
 		}
 	}
 	return x
 }
 
-// bill reports whether a request is paid for on a lookalike of its node. A node of the same name is one if the
-// scheduler is scraped under two cluster labels, or if its label has changed and the old facts have yet to lapse.
+// bill reports whether a request is paid for on a lookalike of its node.
 func (x lookalikes) bill(h *Host, q Request) bool {
-	repeats := func(other *Host) bool {
-		return other.Cluster != h.Cluster && (q.row.IsLastKnown || other.hasLease(q.Workload))
+	paysInstead := func(other *Host) bool { return other.Cluster != h.Cluster && x.repeats(h, q, other) }
+	namesakes := x.byName[source.ShortName(h.Node)]
+	return len(h.GPUs) == 0 && (x.leased[q.Workload] || slices.ContainsFunc(namesakes, paysInstead))
+}
+
+// repeats reports whether a request only repeats what a namesake of its node has. That is so if the scheduler is
+// scraped under two cluster labels, or if its label has changed and the old facts have yet to lapse.
+func (x lookalikes) repeats(h *Host, q Request, other *Host) bool {
+	isNamedAfterSite := h.Cluster != "" && q.row.First(x.step.Config.ClusterLabels) == ""
+	if q.row.IsLastKnown && !other.schedulerSilent && !isNamedAfterSite {
+		return true
 	}
-	return len(h.GPUs) == 0 && (x.leased[q.Workload] || slices.ContainsFunc(x.byName[source.ShortName(h.Node)], repeats))
+	run, otherRun := x.step.RunOf(q.row), ""
+	i, isRequested := other.requestOf[q.Workload]
+	if isRequested {
+		otherRun = x.step.RunOf(other.requests[i].row)
+	}
+	areKnown := run != "" && otherRun != ""
+	switch {
+	case areKnown && run != otherRun, !areKnown && isNamedAfterSite:
+		return false
+	case len(other.GPUs) > 0:
+		return other.hasLease(q.Workload)
+	}
+	isSameRun := areKnown || (isRequested && (h.Cluster == "" || other.Cluster == ""))
+	// Just one of the two must pay: a current one, and then one with a name.
+	order := cmp.Or(TrueFirst(!other.schedulerSilent, !h.schedulerSilent), cmp.Compare(h.Cluster, other.Cluster))
+	return isSameRun && order < 0
+}
+
+// workerPrefix matches what Slinky's pods have before the name of their node in Slurm.
+var workerPrefix = regexp.MustCompile(`^.*slurm.*?-(worker|compute)-`)
+
+// findWorkerPods finds the pods that a batch scheduler lists as nodes under their own names. Only their jobs pay.
+func (t *Tracker) findWorkerPods() {
+	workers := map[source.NodeKey]*Host{}
+	for _, h := range t.unseen {
+		if h.ListTime != 0 {
+			workers[h.NodeKey] = h
+		}
+	}
+	if len(workers) == 0 {
+		return
+	}
+	for _, h := range t.allHosts() {
+		for _, q := range h.requests {
+			pod := q.Workload.Name
+			bare := workerPrefix.ReplaceAllString(pod, "")
+			worker := cmp.Or(workers[source.NodeKey{Cluster: h.Cluster, Node: pod}],
+				workers[source.NodeKey{Cluster: h.Cluster, Node: bare}])
+			if worker != nil && !q.Workload.IsJob() {
+				t.jobHosts[jobHostKey{h.Cluster, q.row.Claims().Stem()}] = t.step.Time
+				worker.within = h
+			}
+		}
+	}
 }
 
 // carriersOf returns the GPUs on which a node's unplaced amounts may be, beginning with the busy ones. A GPU of a
 // lookalike must be busy, unless its node has just the scheduler's number of GPUs.
 func (x lookalikes) carriersOf(h *Host) []*GPU {
-	carriers := slices.Clone(h.GPUs)
+	carriers := slices.Clone(cmp.Or(h.within, h).GPUs)
 	for _, other := range x.undescribed {
 		short := source.ShortName(h.Node)
 		isOtherDomain := short == source.ShortName(other.Node) && short != h.Node && short != other.Node
-		if len(h.GPUs) > 0 || other.Cluster != h.Cluster || isOtherDomain {
+		if len(h.GPUs) > 0 || h.within != nil || other.Cluster != h.Cluster || isOtherDomain {
 			continue
 		}
 		for _, d := range other.GPUs {

@@ -9,7 +9,7 @@ import (
 	"github.com/varvedb/varve/gpu/source"
 )
 
-// Host is a node of the GPU inventory at one step.
+// Host is a node at one step. It has no GPUs if only a scheduler knows it.
 type Host struct {
 	source.NodeKey
 	GPUs      []*GPU
@@ -26,6 +26,11 @@ type Host struct {
 
 	listings []*source.Row // The rows of source.FieldNodeInfo.
 	product  string        // Their name for the model of its GPUs.
+
+	// Only a node without GPUs has these.
+	rack, model string
+	Unplaced    []Unplaced // What its workloads pay for.
+	within      *Host      // The node of the pod that it is; see findWorkerPods.
 
 	IsSliced  bool    // The scheduler counts slices of its GPUs.
 	capacity  float64 // In GPUs or slices. NaN if it is unknown.
@@ -57,15 +62,19 @@ func (h *Host) IsClosedFor(f source.Statement) bool {
 	return slices.Contains(h.Faults, f) && slices.Contains(h.ClosedFor, f)
 }
 
-// First returns the GPU whose rack and model stand for those of the node.
-func (h *Host) First() *GPU {
-	return slices.MinFunc(h.GPUs, func(a, b *GPU) int { return cmp.Compare(a.ID, b.ID) })
+// RackAndModel returns those of the node's first GPU, or else what its scheduler says.
+func (h *Host) RackAndModel() (rack, model string) {
+	if len(h.GPUs) == 0 {
+		return h.rack, h.model
+	}
+	d := slices.MinFunc(h.GPUs, func(a, b *GPU) int { return cmp.Compare(a.ID, b.ID) })
+	return d.Rack, d.Model
 }
 
 // Labels returns the names and values of the node's labels, and of some more.
 func (h *Host) Labels(more ...string) []string {
-	d := h.First()
-	return append([]string{"cluster", d.Cluster, "rack", d.Rack, "node", d.Node, "model", d.Model}, more...)
+	rack, model := h.RackAndModel()
+	return append([]string{"cluster", h.Cluster, "rack", rack, "node", h.Node, "model", model}, more...)
 }
 
 // groupHosts gives each GPU its host.

@@ -2,6 +2,7 @@ package allocation
 
 import (
 	"cmp"
+	"iter"
 	"maps"
 	"math"
 	"regexp"
@@ -40,16 +41,27 @@ func (t *Tracker) findUnseenHosts() {
 			}
 		}
 	}
+	t.models = map[string]bool{}
+	for _, d := range t.GPUs {
+		t.models[d.Model] = true
+	}
 	t.unseen = make(map[source.NodeKey]*Host, len(factsOf))
 	for key, facts := range factsOf {
 		h := &Host{NodeKey: source.NodeKey{Cluster: t.clusterOfUnseen(facts[0]), Node: key.Node}}
 		// The node has no state from the previous step, hence the empty host.
 		t.applyFacts(h, t.step.InCluster(t.step.Nodes[key.Node], key.Cluster), facts, &Host{})
 		h.Down = h.Down || t.isDeleted(h, facts)
+		for _, r := range h.listings {
+			h.rack = cmp.Or(h.rack, t.step.Stated(r, t.step.Config.RackLabels...))
+		}
+		h.model = modelOf(h.product, t.models)
 		t.findJobHosts(h)
 		t.unseen[key] = h
 	}
 }
+
+// UnseenHosts yields the nodes that a scheduler lists, but that have no GPU in the GPU inventory.
+func (t *Tracker) UnseenHosts() iter.Seq[*Host] { return maps.Values(t.unseen) }
 
 // isDeleted reports whether a scheduler lists its nodes, but knows this one only from the pods that are left on it.
 func (t *Tracker) isDeleted(h *Host, facts []*source.Row) bool {
@@ -60,10 +72,10 @@ func (t *Tracker) isDeleted(h *Host, facts []*source.Row) bool {
 	return t.step.HasRemoved(facts[0].Scheduler, facts[0].First(t.step.Config.ClusterLabels), h.NodeKey)
 }
 
-// clusterOfUnseen is like clusterOf. If no GPU has a cluster, they are also taken to belong to a scheduler that names
-// one but has other names for their nodes.
+// clusterOfUnseen is like clusterOf. If no GPU has a cluster or a scheduler, they are also taken to belong to a
+// scheduler that names a cluster but has other names for their nodes.
 func (t *Tracker) clusterOfUnseen(r *source.Row) string {
-	if slices.Equal(t.clusters, []string{""}) {
+	if slices.Equal(t.clusters, []string{""}) && !t.step.SchedulesGPUs() {
 		return ""
 	}
 	return t.clusterOf(r)
@@ -73,17 +85,11 @@ func (t *Tracker) clusterOfUnseen(r *source.Row) string {
 // the checks then show.
 func (t *Tracker) findUnplaced(hasFailed func(*GPU) bool) {
 	t.Unplaced = nil
-	hosts := slices.AppendSeq(slices.Collect(maps.Values(t.Hosts)), maps.Values(t.unseen))
-	hosts = slices.DeleteFunc(hosts, func(h *Host) bool { return !h.mayHaveUnplaced() })
+	hosts := slices.DeleteFunc(t.allHosts(), func(h *Host) bool { return !h.mayHaveUnplaced() })
 	if len(hosts) == 0 {
 		return
 	}
-	slices.SortFunc(hosts, func(a, b *Host) int { return compareNodes(a.NodeKey, b.NodeKey) })
 
-	models := map[string]bool{}
-	for _, d := range t.GPUs {
-		models[d.Model] = true
-	}
 	others := t.findLookalikes()
 	for _, h := range hosts {
 		unseen := h.unseenGPUs()
@@ -93,21 +99,31 @@ func (t *Tracker) findUnplaced(hasFailed func(*GPU) bool) {
 				continue
 			}
 			unseen -= whole
-			u := t.unplacedOf(h, q, models)
+			u := t.unplacedOf(h, q)
 			u.units = cmp.Or(whole, 1)
 			u.GPUs = source.Known(whole*t.unitOf(h, q, u.Model), 0)
 			for _, profile := range profiles {
 				u.GPUs += source.Known(t.step.ShareOf(u.Model, profile), 0)
 			}
-			if u.GPUs > 0 && u.IsNamed() {
-				t.Unplaced = append(t.Unplaced, carry(u, others.carriersOf(h), hasFailed))
+			if u.GPUs == 0 || !u.IsNamed() {
+				continue
+			}
+			u = carry(u, others.carriersOf(h), hasFailed)
+			t.Unplaced = append(t.Unplaced, u)
+			if len(h.GPUs) == 0 && u.GPUs > 0 {
+				h.Unplaced = append(h.Unplaced, u)
 			}
 		}
 	}
 }
 
-func compareNodes(a, b source.NodeKey) int {
-	return cmp.Or(cmp.Compare(a.Cluster, b.Cluster), cmp.Compare(a.Node, b.Node))
+// allHosts returns the sorted nodes of the GPU inventory and of the schedulers.
+func (t *Tracker) allHosts() []*Host {
+	hosts := slices.AppendSeq(slices.Collect(maps.Values(t.Hosts)), maps.Values(t.unseen))
+	slices.SortFunc(hosts, func(a, b *Host) int {
+		return cmp.Or(cmp.Compare(a.Cluster, b.Cluster), cmp.Compare(a.Node, b.Node))
+	})
+	return hosts
 }
 
 func (h *Host) mayHaveUnplaced() bool {
@@ -120,8 +136,8 @@ func (h *Host) mayHaveUnplaced() bool {
 // unseenGPUs returns how many of the GPUs that the scheduler may allocate on a node are not in the GPU inventory.
 func (h *Host) unseenGPUs() float64 {
 	switch {
-	case len(h.GPUs) == 0:
-		return math.Inf(1)
+	case len(h.GPUs) == 0: // Under DRA, or after its device plugin has died, a node has a capacity of 0.
+		return cmp.Or(max(0, source.Known(h.capacity, 0)), math.Inf(1))
 	case !h.countsWholeGPUs():
 		return 0
 	}
@@ -161,16 +177,12 @@ func (t *Tracker) owes(h *Host, q Request) bool {
 	return !isForOthers && !h.hasJustEnded(q.Workload)
 }
 
-// unplacedOf describes a request, but leaves its amount to the caller. models are those of the GPU inventory.
-func (t *Tracker) unplacedOf(h *Host, q Request, models map[string]bool) Unplaced {
+// unplacedOf describes a request, but leaves its amount to the caller.
+func (t *Tracker) unplacedOf(h *Host, q Request) Unplaced {
 	u := Unplaced{NodeKey: h.NodeKey, Owner: t.ownerOf(&GPU{Host: h}, q.row), row: q.row}
-	if len(h.GPUs) > 0 {
-		u.Rack, u.Model = h.First().Rack, h.First().Model
-		return u
-	}
-	u.Model = modelOf(cmp.Or(q.row.First(q.row.Labels.Model), h.product), models)
-	for _, r := range h.listings {
-		u.Rack = cmp.Or(u.Rack, t.step.Stated(r, t.step.Config.RackLabels...))
+	u.Rack, u.Model = h.RackAndModel()
+	if product := q.row.First(q.row.Labels.Model); product != "" && len(h.GPUs) == 0 {
+		u.Model = modelOf(product, t.models)
 	}
 	return u
 }
@@ -195,7 +207,7 @@ func (t *Tracker) unitOf(h *Host, q Request, model string) float64 {
 func (h *Host) hasSharedProduct() bool { return strings.HasSuffix(h.product, "-SHARED") }
 
 // productAffixes matches what a scheduler adds to the name of a model: Slurm's resource, and a MIG profile.
-var productAffixes = regexp.MustCompile(`^gpu(:|$)|(-MIG)?[-_]?\dg\.\d+gb.*`)
+var productAffixes = regexp.MustCompile(`^gpu(:|$)|-MIG-INVALID$|(-MIG)?[-_]?(\dc\.)?\dg\.\d+gb.*`)
 
 func wordsOf(name string) []string {
 	return strings.FieldsFunc(name, func(r rune) bool { return r == ' ' || r == '-' || r == '_' })
@@ -205,19 +217,26 @@ func wordsOf(name string) []string {
 // the same price applies. known has the models of the GPU inventory.
 func modelOf(product string, known map[string]bool) string {
 	words := wordsOf(productAffixes.ReplaceAllString(product, ""))
-	isOnlyWord := func(word string) bool { return len(words) == 1 && strings.EqualFold(word, words[0]) }
+	if len(words) == 0 {
+		return UnknownModel
+	}
+	hasAll := func(others []string) bool {
+		return !slices.ContainsFunc(words, func(word string) bool {
+			return !slices.ContainsFunc(others, func(other string) bool { return strings.EqualFold(word, other) })
+		})
+	}
+	// A product label is a model's full name. Only a GRES type, which has no capitals, may leave out words.
+	isType := len(words) == 1 || product == strings.ToLower(product)
 	var same, similar []string
 	for model := range known {
 		switch others := wordsOf(model); {
 		case slices.EqualFunc(words, others, strings.EqualFold):
 			same = append(same, model)
-		case slices.ContainsFunc(others, isOnlyWord):
+		case isType && hasAll(others):
 			similar = append(similar, model)
 		}
 	}
 	switch {
-	case len(words) == 0:
-		return UnknownModel
 	case len(same) > 0:
 		return slices.Min(same)
 	case len(similar) == 1:

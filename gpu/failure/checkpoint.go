@@ -105,7 +105,7 @@ func HasRecords(records output.Records) bool {
 }
 
 // Restore gives a new tracker the state after the current step. A deletion may have removed any of the records.
-func (t *Tracker) Restore(hosts map[source.NodeKey]*allocation.Host, records output.Records) {
+func (t *Tracker) Restore(held *allocation.Tracker, records output.Records) {
 	t.previous = t.step.Time
 	for _, r := range records[recordFailure] {
 		t.add(&Failure{
@@ -128,7 +128,10 @@ func (t *Tracker) Restore(hosts map[source.NodeKey]*allocation.Host, records out
 			t.victims[allocation.JobIn(r).Workload()] = f
 		}
 	}
-	t.restoreNodes(hosts, records)
+	hasOutage := func(key source.NodeKey) bool {
+		return slices.ContainsFunc(records[recordOutage], func(r output.Record) bool { return r.Node() == key })
+	}
+	t.restoreNodes(watchedHosts(held, hasOutage), records)
 }
 
 func (t *Tracker) restoreNodes(hosts map[source.NodeKey]*allocation.Host, records output.Records) {

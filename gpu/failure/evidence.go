@@ -108,6 +108,9 @@ func (t *Tracker) observe(h *allocation.Host, signals []inventory.Fault, isUnmon
 }
 
 func (t *Tracker) setHost(n *node, h *allocation.Host) {
+	if n.host != nil {
+		n.unplaced = n.host.Unplaced
+	}
 	n.host = h
 	if h.RunsWorkload() {
 		n.lastHeld = t.step.Time

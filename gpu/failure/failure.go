@@ -168,13 +168,14 @@ func (t *Tracker) Run(in Input, out *output.Writer) {
 		}
 	}
 
+	hosts := watchedHosts(in.Allocation, t.isWatched)
 	for key, n := range t.nodes {
-		if n.host != nil && in.Allocation.Hosts[key] == nil {
+		if n.host != nil && hosts[key] == nil {
 			t.remove(n, in.Departed[key])
 		}
 	}
 	unmonitored := t.silentClusters(in.Allocation.Hosts)
-	for key, h := range in.Allocation.Hosts {
+	for key, h := range hosts {
 		isUnmonitored := unmonitored[key.Cluster] && !h.Down // The scheduler is a second witness of a power cut.
 		n := t.observe(h, in.Signals[key], isUnmonitored)
 		t.judge(n)
@@ -265,13 +266,18 @@ func (t *Tracker) recordNode(n *node) {
 			t.recordReason(e.failure, e.Statement)
 		}
 	}
+	recordDowntime := func(id string) {
+		if id != "" {
+			t.out.MaxTotal(MetricDowntime, source.Seconds(t.step.Length()), "cluster", h.Cluster, "node", h.Node, "failure", id)
+		}
+	}
 	for _, d := range h.GPUs {
 		impact := t.ImpactOn(d)
-		for _, id := range []string{impact.DownFor, impact.ClosedFor} {
-			if id != "" {
-				t.out.MaxTotal(MetricDowntime, source.Seconds(t.step.Length()), "cluster", h.Cluster, "node", h.Node, "failure", id)
-			}
-		}
+		recordDowntime(impact.DownFor)
+		recordDowntime(impact.ClosedFor)
+	}
+	if h.IsOutOfService() && len(h.GPUs) == 0 {
+		recordDowntime(idOf(t.failureOfOutage(n)))
 	}
 	if h.IsOutOfService() {
 		t.recordOutage(n)

@@ -49,7 +49,8 @@ func (t *Tracker) backdate(n *node, e *evidence) {
 	switch d := n.gpuOf(e); {
 	case e.Kind == inventory.KindSilence:
 		from = max(from, lastSample(n.host)+1)
-		if !n.host.Ready || n.host.First().Removed { // Otherwise, its GPUs may be at work behind a dead exporter.
+		hasLeft := slices.ContainsFunc(n.host.GPUs, func(d *allocation.GPU) bool { return d.Removed })
+		if !n.host.Ready || hasLeft { // Otherwise, its GPUs may be at work behind a dead exporter.
 			dead = n.host.GPUs
 		}
 	case e.noticed < t.step.Time && n.outage.since == 0: // It has outlasted maintenance or a verdict, which stand.

@@ -37,6 +37,9 @@ func (t *Tracker) updateHolds(n *node) {
 		n.extendHolds(positions, d.LastLeases, hold{gpuID: d.ID, last: t.previous})
 		n.extendHolds(positions, d.Leases, hold{gpuID: d.ID, first: t.step.Time, last: t.step.Time})
 	}
+	for _, u := range n.unplaced {
+		n.extendHolds(positions, []allocation.Lease{{Owner: u.Owner}}, hold{last: t.previous})
+	}
 }
 
 type holdKey struct {

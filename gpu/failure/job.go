@@ -58,7 +58,8 @@ func (c threat) nvlinkRack() string {
 	if !isNVLinkError || c.node.host == nil {
 		return ""
 	}
-	return c.node.host.First().Rack
+	rack, _ := c.node.host.RackAndModel()
+	return rack
 }
 
 // elsewhereInRack returns the further NVLink errors that have begun together with a job's own NVLink error, in the same
@@ -342,13 +343,13 @@ func (t *Tracker) openForJob(k activity.Task, causes []threat, nodes []*node) {
 // openShared opens a failure without a node for faults on several nodes of a job. One bad NVLink makes all GPUs of a
 // rack report errors, so most of those nodes are sound. A node that is closed afterward gets a record of its own.
 func (t *Tracker) openShared(j allocation.Job, causes []threat) {
-	d := causes[0].node.host.First()
-	f := &Failure{NodeKey: source.NodeKey{Cluster: j.Cluster}, rack: d.Rack, model: d.Model, since: t.step.Time}
+	f := &Failure{NodeKey: source.NodeKey{Cluster: j.Cluster}, since: t.step.Time}
+	f.rack, f.model = causes[0].node.host.RackAndModel()
 	reports := map[source.Statement]int{}
 	for _, c := range causes {
 		reports[c.evidence.Statement]++
 		f.since = min(f.since, c.evidence.Since)
-		if c.node.host.First().Rack != f.rack {
+		if rack, _ := c.node.host.RackAndModel(); rack != f.rack {
 			f.rack = ""
 		}
 	}

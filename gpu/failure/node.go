@@ -2,6 +2,7 @@ package failure
 
 import (
 	"cmp"
+	"maps"
 	"slices"
 	"time"
 
@@ -28,9 +29,32 @@ type node struct {
 	lastHeld   int64            // The last step at which the scheduler had a workload on this node.
 	faults     []*evidence
 	holds      []hold
+	unplaced   []allocation.Unplaced // That of its host at the previous step.
 
 	outage     outage // The node is closed, or does not respond to its scheduler.
 	withdrawal outage // The node is in service, but its scheduler does not offer some of its GPUs.
+}
+
+// watchedHosts returns the nodes that can fail. One without an exporter is like one whose exporter has long been
+// silent. It counts while a workload pays for it, and through an outage that begins then; see isWatched.
+func watchedHosts(
+	held *allocation.Tracker, isWatched func(source.NodeKey) bool,
+) map[source.NodeKey]*allocation.Host {
+	hosts := maps.Clone(held.Hosts)
+	for h := range held.UnseenHosts() {
+		matters := len(h.Unplaced) > 0 || (h.IsOutOfService() && isWatched(h.NodeKey))
+		if h.Listed && matters && hosts[h.NodeKey] == nil {
+			hosts[h.NodeKey] = h
+		}
+	}
+	return hosts
+}
+
+// isWatched reports whether a node was watched without an exporter at the last step. One that has just left the GPU
+// inventory was not, so that its failures end.
+func (t *Tracker) isWatched(key source.NodeKey) bool {
+	n := t.nodes[key]
+	return n != nil && n.host != nil && len(n.host.GPUs) == 0
 }
 
 // outage is a period in which the scheduler does not offer something. The zero value means none.
@@ -239,8 +263,11 @@ func (t *Tracker) open(n *node, e *evidence, since int64) {
 	id := newID(since, n.key.Cluster, n.key.Node, e.Reason)
 	f := cmp.Or(t.ongoing(n, e), t.failures[id])
 	if f == nil {
-		d := cmp.Or(n.gpuOf(e), n.host.First())
-		f = t.add(&Failure{ID: id, NodeKey: n.key, rack: d.Rack, model: d.Model, cause: e.Statement, since: since})
+		rack, model := n.host.RackAndModel()
+		if d := n.gpuOf(e); d != nil {
+			rack, model = d.Rack, d.Model
+		}
+		f = t.add(&Failure{ID: id, NodeKey: n.key, rack: rack, model: model, cause: e.Statement, since: since})
 		t.listVictims(n, f, e)
 		if !e.disables() {
 			t.countFailedPart(n, e, f)

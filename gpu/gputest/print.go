@@ -35,7 +35,7 @@ func (o Outcome) states() (lines []string) {
 		for _, p := range s.Floats {
 			entry := &entries[key][MinuteOf(source.Seconds(p.T))]
 			if p.F == 60 {
-				*entry = text
+				*entry = strings.TrimPrefix(*entry+" + "+text, " + ")
 			} else if p.F > 0 {
 				*entry = strings.TrimPrefix(fmt.Sprintf("%s + %.2f %s", *entry, p.F/60, text), " + ")
 			}

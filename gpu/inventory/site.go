@@ -28,7 +28,7 @@ func (t *Tracker) identifyAll() {
 			t.stated[i].site = t.step.SiteOf(rows[i])
 		}
 	}
-	sites := separateNamesakes(t.stated)
+	sites := separateNamesakes(t.stated, t.step.Namesakes())
 
 	clusters := map[source.NodeKey]string{}
 	for i, d := range t.Devices {
@@ -105,10 +105,9 @@ func (t *Tracker) findSites(rows []*source.Row) {
 }
 
 // separateNamesakes makes the site the cluster of the nodes whose name is used at several sites. GPUs of different
-// sites then have the same index. If there are any, it returns the sites of the other nodes.
-func separateNamesakes(gpus []identity) map[source.NodeKey]string {
+// sites then have the same index, or isShared has the name. If there are any, it returns the sites of the other nodes.
+func separateNamesakes(gpus []identity, isShared map[string]bool) map[source.NodeKey]string {
 	siteAt := map[place]string{}
-	isShared := map[string]bool{}
 	for _, id := range gpus {
 		if at := (place{id.Node, id.Index}); id.site != "" {
 			if siteAt[at] = cmp.Or(siteAt[at], id.site); siteAt[at] != id.site {

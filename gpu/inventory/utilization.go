@@ -9,7 +9,7 @@ import (
 )
 
 // A low utilization books a team's time as waste, and exporters get it wrong: a relabeling scales it, or a driver
-// leaves it at 0. So it counts only if the GPU's other readings agree.
+// leaves it at 0. So it counts only if the GPU's other readings agree. One that is stuck at 100% would pass for a hang.
 
 // workingPower returns the watts that the GPU does not reach without work. With a context and locked clocks, an idle
 // GPU can exceed half of its rating.
@@ -38,6 +38,8 @@ func (d *Device) checkUtilization() {
 
 	worksInBursts := d.SampleTime-d.replaced[1] < burstWindow.Milliseconds()
 	switch {
+	case first.Value >= 1 && next != nil && next.Value == 0 && d.showsRest():
+		d.readings[i] = next
 	case isReplaced, worksInBursts && next != nil && next.Value >= BusyThreshold:
 		d.readings[i] = next
 	case isLow && d.showsWork(first, next != nil):
@@ -82,6 +84,13 @@ func (d *Device) showsWork(utilization *source.Row, isConfirmed bool) bool {
 		return isActive && drawsPower
 	}
 	return isActive || (drawsPower && !measuresSMs) // Idle SMs confirm the utilization against power.
+}
+
+// showsRest reports whether the GPU's other readings all say that no kernel runs. A hung GPU has some SM activity.
+func (d *Device) showsRest() bool {
+	isActive := func(f source.Field) bool { return d.Reading(f) > 0 }
+	activities := []source.Field{source.FieldSMActivity, source.FieldTensorActivity, source.FieldMemoryActivity}
+	return d.Reading(source.FieldPower) < d.workingPower()/2 && !slices.ContainsFunc(activities, isActive)
 }
 
 // predates reports whether a row is known to be from an earlier scrape than another. Without stale markers, the

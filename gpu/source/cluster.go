@@ -51,6 +51,7 @@ func (s *Step) Resolve(nodes, sites map[NodeKey]string, isRecorded bool) {
 	if !isRecorded {
 		s.nameClusters(schedulers, nodes)
 	}
+	s.nameSitesWithoutGPUs(feeds, mentions, isRecorded)
 	for _, c := range schedulers {
 		for _, key := range c.nodes {
 			if key.Cluster == "" && c.cluster != "" {
@@ -292,6 +293,16 @@ func (s *Step) placeFeeds(feeds []*feed, schedulers []*scheduler) {
 			s.listing[lister{f.rows[0].Scheduler, f.cluster, f.gpuCluster()}] = true
 		}
 	}
+}
+
+// SchedulesGPUs reports whether any feed mentions a node of the GPU inventory.
+func (s *Step) SchedulesGPUs() bool {
+	for _, f := range s.feeds {
+		if len(f.gpuNodes) > 0 {
+			return true
+		}
+	}
+	return false
 }
 
 // ClusterOf returns the name that the GPUs have for the cluster of a scheduler's row. If the row's feed mentions no GPU

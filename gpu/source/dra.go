@@ -9,12 +9,16 @@ import (
 // Under Kubernetes' Dynamic Resource Allocation (DRA), a pod requests no GPUs. One fact says that a claim has a device,
 // and another that the claim is reserved for the pod. Both describe the same object, so they are in the same feed.
 
-// joinClaims indexes a request for each device of a claim. It leaves out the claims that several pods share, whose
-// parts only the exporter knows. It also leaves out the pods that have requests, because Kubernetes may meet those with
-// a claim.
+// joinClaims indexes a request for each device of a claim. If several pods share the claim, only the exporter knows
+// their parts, so each just needs a GPU. Pods that have requests are left out, because Kubernetes may meet those with a
+// claim.
 func (s *Step) joinClaims(feeds []*feed) {
 	var requests []*Row
-	reads := map[*Read]*Read{}
+	type readKey struct {
+		of    *Read
+		field Field
+	}
+	reads := map[readKey]*Read{}
 	for _, f := range feeds {
 		consumers := f.claimConsumers()
 		if len(consumers) == 0 {
@@ -27,15 +31,20 @@ func (s *Step) joinClaims(feeds []*feed) {
 			}
 			claim := r.resourceClaim()
 			pods := consumers[claim]
-			if len(pods) != 1 || slices.ContainsFunc(s.Requested[WorkloadKey{claim.Namespace, pods[0]}], isOfCluster) {
-				continue
+			key := readKey{r.Read, FieldRequest}
+			if len(pods) > 1 {
+				key.field = fieldNeedsGPU
 			}
-			if reads[r.Read] == nil {
-				reads[r.Read] = r.newRead(FieldRequest, r.metric, r.Schema, r.Scan)
+			if reads[key] == nil {
+				reads[key] = r.newRead(key.field, r.metric, r.Schema, r.Scan)
 			}
-			request := r
-			request.Read, request.LabelSet = reads[r.Read], r.labelsOfRequest(pods[0])
-			requests = append(requests, &request)
+			for _, pod := range pods {
+				if !slices.ContainsFunc(s.Requested[WorkloadKey{claim.Namespace, pod}], isOfCluster) {
+					request := r
+					request.Read, request.LabelSet = reads[key], r.labelsOfRequest(pod)
+					requests = append(requests, &request)
+				}
+			}
 		}
 	}
 	for _, r := range requests {

@@ -101,6 +101,7 @@ func (s *Step) findMentions(feeds []*feed, nodes []NodeKey) map[NodeKey][]mentio
 			}
 		}
 	}
+	separateUnlabeled(all)
 	for key, mentions := range all {
 		hasRival := func(m mention) bool {
 			return m.like != identical && slices.ContainsFunc(mentions, func(other mention) bool {
@@ -112,6 +113,26 @@ func (s *Step) findMentions(feeds []*feed, nodes []NodeKey) map[NodeKey][]mentio
 		}
 	}
 	return all
+}
+
+// separateUnlabeled keeps a site without a cluster label apart from one that has a label and the same node names. A
+// label on only one side is enough for a match, unless both the feed and the node have a match with equal labels.
+func separateUnlabeled(all map[NodeKey][]mention) {
+	hasOwnNodes := map[*feed]bool{}
+	for key, mentions := range all {
+		for _, m := range mentions {
+			hasOwnNodes[m.feed] = hasOwnNodes[m.feed] || m.feed.cluster == key.Cluster
+		}
+	}
+	for key, mentions := range all {
+		isForeign := func(m mention) bool {
+			isOwn := func(o mention) bool { return o.feed.cluster == key.Cluster && o.feed.scheduler == m.feed.scheduler }
+			return m.feed.cluster != key.Cluster && hasOwnNodes[m.feed] && slices.ContainsFunc(mentions, isOwn)
+		}
+		if slices.ContainsFunc(mentions, isForeign) {
+			all[key] = slices.DeleteFunc(slices.Clone(mentions), isForeign)
+		}
+	}
 }
 
 // FindNode returns the one node of the GPU inventory that has a name, in any letter case, and with or without a domain.

@@ -51,6 +51,63 @@ func (s *Step) SiteOf(r *Row) string {
 	return best.Value
 }
 
+// siteLabel returns the label by which a feed differs from another of its kind, if that has a customary name. Other
+// labels may only tell the replicas of one scheduler apart.
+func (s *Step) siteLabel(f *feed) (best labels.Label) {
+	for _, l := range f.siteLabels {
+		if f.cluster == "" && s.sites[l] && usualSiteLabel.MatchString(l.Name) && best.Name == "" {
+			best = l
+		}
+	}
+	return best
+}
+
+// siteName returns what a feed's own labels call its site, or "".
+func (s *Step) siteName(f *feed) string { return cmp.Or(f.cluster, s.siteLabel(f).Value) }
+
+// Namesakes returns the names of the nodes that the schedulers of several sites list, whether or not those have GPUs.
+func (s *Step) Namesakes() map[string]bool {
+	siteOf, isShared := map[string]labels.Label{}, map[string]bool{}
+	for _, f := range s.feeds {
+		site := s.siteLabel(f)
+		if site.Name == "" {
+			continue
+		}
+		for node := range f.nodes {
+			if siteOf[node] = cmp.Or(siteOf[node], site); siteOf[node] != site {
+				isShared[node] = true
+			}
+		}
+	}
+	return isShared
+}
+
+// nameSitesWithoutGPUs names the sites whose schedulers have GPUs, none of which is in the GPU inventory. Such a site is
+// a second one like any other, so the other schedulers of its kind get their names too.
+func (s *Step) nameSitesWithoutGPUs(feeds []*feed, mentions map[NodeKey][]mention, isRecorded bool) {
+	hasNodes := map[*feed]bool{}
+	for _, all := range mentions {
+		for _, m := range all {
+			hasNodes[m.feed] = true
+		}
+	}
+	for _, f := range feeds {
+		name := s.siteName(f)
+		if hasNodes[f] || name == "" || !slices.ContainsFunc(f.rows, func(r Row) bool { return r.countsGPUs() }) {
+			continue
+		}
+		if site := s.siteLabel(f); site.Name != "" {
+			s.clusterOfSite[site] = cmp.Or(s.clusterOfSite[site], name)
+		}
+		for _, other := range feeds {
+			isRival := other.scheduler == f.scheduler && s.siteName(other) != name
+			if isRival && other.partOf.isUnnamed() && !isRecorded {
+				other.partOf.cluster = s.siteName(other)
+			}
+		}
+	}
+}
+
 // Exporters also have labels that describe a GPU or its workload, and the labels of sites have customary names.
 var (
 	deviceLabel    = regexp.MustCompile(`(?i)container|device|gpu|uid|hash|version|app|label_`)

@@ -1,6 +1,7 @@
 package source
 
 import (
+	"fmt"
 	"slices"
 	"time"
 
@@ -250,6 +251,16 @@ func (s *Step) CountsGPUs() bool {
 		}
 	}
 	return false
+}
+
+// RunOf returns what tells the workload of a fact from an earlier or a foreign one of the same name, or "".
+func (s *Step) RunOf(fact *Row) string {
+	for _, r := range s.Times[fact.Claims().Key()] {
+		if r.Field == FieldStartTime && r.feed == fact.feed && fact.other("uid") == "" {
+			return fmt.Sprint(r.Value)
+		}
+	}
+	return fact.other("uid")
 }
 
 // IsRunning reports whether the scheduler of a node says that a pod or job runs, there or elsewhere.
