@@ -138,6 +138,11 @@ func TestSlurmJobInfoVariants(t *testing.T) {
 			want: []string{`slurm_job_gpus{job_id="5",node="gpu11",gpu_type="h100"} 4`},
 		},
 		{
+			name: "GPUs whose type is null", capture: "ordinary", file: "scontrol-details.txt",
+			pattern: `h100:4\(IDX:0-3\)`, replacement: "(null):4(IDX:0-3)",
+			want: []string{`slurm_job_gpus{job_id="5",node="gpu11",indexes="0,1,2,3"} 4`},
+		},
+		{
 			name: "shards in later versions", capture: "ordinary", file: "scontrol-details.txt",
 			pattern: `shard:3\(IDX:0\)`, replacement: "shard:h100:5(4/4,1/4)",
 			want: []string{`slurm_job_gpu_shares{job_id="3",node="shared"} 5`},

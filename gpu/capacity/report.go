@@ -670,8 +670,8 @@ func (b builder) ledgerNotes() []string {
 	}
 	unobserved := b.data.teams.Where("ownership", ledger.Unobserved).Where("state", tally.ChargedStates...)
 	if hours := unobserved.Sum() / 3600; hours >= 0.5 {
-		notes = append(notes, fmt.Sprintf("%.1f GPU-hours are charged although their exporter was silent or gave "+
-			"no utilization. They count as busy, or as idle if the workload was idle before the silence.", hours))
+		notes = append(notes, fmt.Sprintf("%.1f GPU-hours are charged although their exporter was absent or silent, "+
+			"or gave no utilization. They count as busy, or as idle if the workload was idle before a silence.", hours))
 	}
 	notes = append(notes, b.unreliable...)
 	notes = append(notes, billing.DescribeDifferences(b.checks())...)

@@ -131,6 +131,9 @@ func Parse(s *Source, content []byte) error {
 		}
 	}
 
+	if err := s.checkModels(); err != nil {
+		return err
+	}
 	if len(s.Presence) == 0 && s.Fields == nil {
 		return errors.New("the source has neither presence nor fields")
 	}
@@ -141,6 +144,40 @@ func Parse(s *Source, content []byte) error {
 		return errors.New("labels: id, index or slot is required")
 	}
 	return nil
+}
+
+// checkModels validates the rules for models of GPUs.
+func (s *Source) checkModels() error {
+	for i, p := range s.Partitions {
+		example := p.Share // Each group of the profile's pattern stands for 1.
+		if p.Profile.Regexp != nil {
+			ones := make([]int, 0, 2*p.Profile.NumSubexp()+2)
+			for range p.Profile.NumSubexp() + 1 {
+				ones = append(ones, 0, 1)
+			}
+			example = string(p.Profile.ExpandString(nil, p.Share, "1", ones))
+		}
+		if math.IsNaN(parseShare(example)) {
+			return fmt.Errorf("partitions: entry %d has the share %q, want a fraction up to 1, such as $1/7", i+1, p.Share)
+		}
+	}
+	for i, p := range s.RatedPower {
+		if !(p.Watts > 0 && p.Watts <= MaxWatts) {
+			return fmt.Errorf("rated_power: entry %d has %g watts, want above 0 and at most %g", i+1, p.Watts, MaxWatts)
+		}
+	}
+	return nil
+}
+
+// parseShare returns the value of a fraction such as 3/7, or NaN if it is no part of a GPU.
+func parseShare(fraction string) float64 {
+	numerator, denominator, _ := strings.Cut(fraction, "/")
+	n, _ := strconv.ParseFloat(numerator, 64)
+	d, _ := strconv.ParseFloat(denominator, 64)
+	if share := n / d; share > 0 && share <= 1 {
+		return share
+	}
+	return math.NaN()
 }
 
 // writtenKeys holds keys of a metric as YAML nodes, which tell "factor: 0" from an absent key, and know their line.
@@ -300,10 +337,7 @@ func (s *Source) Share(model, profile string) float64 {
 			continue
 		}
 		// Share is a fraction that may refer to groups of the profile's pattern, such as "$1/7".
-		numerator, denominator, _ := strings.Cut(p.Profile.ReplaceAllString(profile, p.Share), "/")
-		n, _ := strconv.ParseFloat(numerator, 64)
-		d, _ := strconv.ParseFloat(denominator, 64)
-		if share := n / d; share > 0 && share <= 1 {
+		if share := parseShare(p.Profile.ReplaceAllString(profile, p.Share)); !math.IsNaN(share) {
 			return share
 		}
 	}

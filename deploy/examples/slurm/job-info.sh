@@ -94,6 +94,7 @@ function parse_gres(list, gres, instances,    item, name, parts, n, type) {
   split("", gres)
   split("", instances)
   gsub(/\(CNT:/, ":", list)
+  gsub(/:\(null\)/, "", list) # A GPU without a type.
   while (match(list, /^[^,(]+(\([^)]*\))?/)) {
     name = item = substr(list, 1, RLENGTH)
     list = substr(list, RLENGTH + 2)
