@@ -287,17 +287,25 @@ func (m *modelDriver) Describe(s *live.Status) {
 	}
 }
 
-// pairWatch looks for HA pairs that are not deduplicated, after each step of a tenant's GPU model.
+// stepsPerPairCheck spaces the checks while they find nothing. One costs a tenth of a step.
+const stepsPerPairCheck = 5
+
+// pairWatch looks for HA pairs that are not deduplicated, after the steps of a tenant's GPU model.
 type pairWatch struct {
 	replicaLabels []string
 	log           *slog.Logger
 
 	pairs []gpu.UnmergedPair // Of the last check that has succeeded.
 	err   error              // Of the last check. It does not fail the step.
+	skips int                // How many steps may pass without a check.
 }
 
 // check updates w.pairs, and logs those that are new.
 func (w *pairWatch) check(ctx context.Context, spec *gpu.Spec, query rules.QueryFunc, at time.Time) {
+	if w.skips > 0 {
+		w.skips--
+		return
+	}
 	checkCtx, cancel := context.WithTimeout(ctx, sendersTimeout)
 	defer cancel()
 	pairs, err := spec.UnmergedPairs(checkCtx, query, at, w.replicaLabels)
@@ -314,4 +322,7 @@ func (w *pairWatch) check(ctx context.Context, spec *gpu.Spec, query rules.Query
 		}
 	}
 	w.pairs = pairs
+	if len(pairs) == 0 {
+		w.skips = stepsPerPairCheck - 1
+	}
 }
