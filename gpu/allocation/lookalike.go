@@ -15,12 +15,15 @@ import (
 type lookalikes struct {
 	step        *source.Step
 	undescribed []*Host                     // Those of the GPU inventory that no scheduler mentions, sorted.
-	leased      map[source.WorkloadKey]bool // The workloads that hold GPUs of nodes that their scheduler does not know.
+	leased      map[source.WorkloadKey]bool // The workloads that hold their GPUs.
+	inPods      map[Workload]bool           // The batch jobs that hold the GPUs of a pod.
 	byName      map[string][]*Host          // All nodes, by their short names.
 }
 
 func (t *Tracker) findLookalikes() lookalikes {
-	x := lookalikes{step: t.step, leased: map[source.WorkloadKey]bool{}, byName: map[string][]*Host{}}
+	x := lookalikes{
+		step: t.step, leased: map[source.WorkloadKey]bool{}, inPods: map[Workload]bool{}, byName: map[string][]*Host{},
+	}
 	for _, h := range t.allHosts() {
 		name := source.ShortName(h.Node)
 		x.byName[name] = append(x.byName[name], h)
@@ -30,9 +33,10 @@ func (t *Tracker) findLookalikes() lookalikes {
 		}
 		for _, d := range h.GPUs {
 			for _, l := range d.Leases {
-				isInPod := l.Key.IsJob() && h.ListTime == 0 && !h.hasRequest(l.Key)
-				if !isDescribed || isInPod {
+				if !isDescribed {
 					x.leased[l.Key] = true
+				} else if l.Key.IsJob() && h.ListTime == 0 && !h.hasRequest(l.Key) {
+					x.inPods[Workload{h.Cluster, l.Key}] = true
 				}
 			}
 		}
@@ -44,32 +48,49 @@ func (t *Tracker) findLookalikes() lookalikes {
 func (x lookalikes) bill(h *Host, q Request) bool {
 	paysInstead := func(other *Host) bool { return other.Cluster != h.Cluster && x.repeats(h, q, other) }
 	namesakes := x.byName[source.ShortName(h.Node)]
-	return len(h.GPUs) == 0 && (x.leased[q.Workload] || slices.ContainsFunc(namesakes, paysInstead))
+	isLeased := x.leased[q.Workload] || x.inPods[Workload{h.Cluster, q.Workload}]
+	return len(h.GPUs) == 0 && (isLeased || slices.ContainsFunc(namesakes, paysInstead))
 }
 
 // repeats reports whether a request only repeats what a namesake of its node has. That is so if the scheduler is
 // scraped under two cluster labels, or if its label has changed and the old facts have yet to lapse.
 func (x lookalikes) repeats(h *Host, q Request, other *Host) bool {
-	isNamedAfterSite := h.Cluster != "" && q.row.First(x.step.Config.ClusterLabels) == ""
-	if q.row.IsLastKnown && !other.schedulerSilent && !isNamedAfterSite {
-		return true
+	isAlike := func(q Request) bool { return x.compare(h, q, other) != differentRuns }
+	if len(other.GPUs) > 0 {
+		return isAlike(q) && (other.hasLease(q.Workload) || (q.row.IsLastKnown && !other.schedulerSilent))
 	}
+	isSame := func(q Request) bool {
+		mayBeRelabeled := h.Cluster == "" || other.Cluster == "" || h.schedulerSilent != other.schedulerSilent
+		return x.compare(h, q, other) == sameRun || (isAlike(q) && other.hasRequest(q.Workload) && mayBeRelabeled)
+	}
+	// Just one of the two nodes must pay: a current one, and then one with a name.
+	order := cmp.Or(TrueFirst(!other.schedulerSilent, !h.schedulerSilent), cmp.Compare(h.Cluster, other.Cluster))
+	return order < 0 && slices.ContainsFunc(h.requests, isSame)
+}
+
+// sameness says whether two workloads of one name are the same.
+type sameness int
+
+const (
+	unknownRuns sameness = iota
+	sameRun
+	differentRuns
+)
+
+// compare compares a request with its namesake on another node. In doubt, sites with different names differ.
+func (x lookalikes) compare(h *Host, q Request, other *Host) sameness {
 	run, otherRun := x.step.RunOf(q.row), ""
-	i, isRequested := other.requestOf[q.Workload]
-	if isRequested {
+	if i, isRequested := other.requestOf[q.Workload]; isRequested {
 		otherRun = x.step.RunOf(other.requests[i].row)
 	}
-	areKnown := run != "" && otherRun != ""
+	isNamedAfterSite := h.Cluster != "" && q.row.First(x.step.Config.ClusterLabels) == ""
 	switch {
-	case areKnown && run != otherRun, !areKnown && isNamedAfterSite:
-		return false
-	case len(other.GPUs) > 0:
-		return other.hasLease(q.Workload)
+	case run != "" && run == otherRun:
+		return sameRun
+	case run != "" && otherRun != "", isNamedAfterSite:
+		return differentRuns
 	}
-	isSameRun := areKnown || (isRequested && (h.Cluster == "" || other.Cluster == ""))
-	// Just one of the two must pay: a current one, and then one with a name.
-	order := cmp.Or(TrueFirst(!other.schedulerSilent, !h.schedulerSilent), cmp.Compare(h.Cluster, other.Cluster))
-	return isSameRun && order < 0
+	return unknownRuns
 }
 
 // workerPrefix matches what Slinky's pods have before the name of their node in Slurm.
@@ -79,7 +100,7 @@ var workerPrefix = regexp.MustCompile(`^.*slurm.*?-(worker|compute)-`)
 func (t *Tracker) findWorkerPods() {
 	workers := map[source.NodeKey]*Host{}
 	for _, h := range t.unseen {
-		if h.ListTime != 0 {
+		if hasGPUs := h.capacity > 0 || len(h.requests) > 0; h.ListTime != 0 && hasGPUs {
 			workers[h.NodeKey] = h
 		}
 	}
@@ -92,7 +113,10 @@ func (t *Tracker) findWorkerPods() {
 			bare := workerPrefix.ReplaceAllString(pod, "")
 			worker := cmp.Or(workers[source.NodeKey{Cluster: h.Cluster, Node: pod}],
 				workers[source.NodeKey{Cluster: h.Cluster, Node: bare}])
-			if worker != nil && !q.Workload.IsJob() {
+			if worker == nil || q.Workload.IsJob() {
+				continue
+			}
+			if gpus := float64(q.gpus); gpus == source.Known(worker.capacity, gpus) {
 				t.jobHosts[jobHostKey{h.Cluster, q.row.Claims().Stem()}] = t.step.Time
 				worker.within = h
 			}

@@ -109,6 +109,9 @@ func (t *Tracker) findUnplaced(hasFailed func(*GPU) bool) {
 				continue
 			}
 			u = carry(u, others.carriersOf(h), hasFailed)
+			if h.within != nil && len(h.within.GPUs) > 0 { // It has no other GPUs than those, so the rest have failed.
+				u.GPUs = 0
+			}
 			t.Unplaced = append(t.Unplaced, u)
 			if len(h.GPUs) == 0 && u.GPUs > 0 {
 				h.Unplaced = append(h.Unplaced, u)

@@ -86,11 +86,13 @@ func (t *Tracker) observe(h *allocation.Host, signals []inventory.Fault, isUnmon
 		t.nodes[h.NodeKey] = n
 	}
 	isNewToScheduler := isNew || (h.Listed && n.lastListed == 0)
+	hasFirstGPUs := !isNew && len(n.host.GPUs) == 0 && len(h.GPUs) > 0
 	t.setHost(n, h)
 
 	for _, f := range slices.Concat(signals, t.currentFaults(n, isUnmonitored)) {
 		e := t.note(n, f)
-		isFirstSight := isNew || (isNewToScheduler && e.Kind == inventory.KindStated)
+		isStated := e.Kind == inventory.KindStated
+		isFirstSight := isNew || (isNewToScheduler && isStated) || (hasFirstGPUs && !isStated)
 		if isFirstSight && e.isTolerable() {
 			e.makeStanding()
 		}

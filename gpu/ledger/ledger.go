@@ -139,7 +139,9 @@ func Run(held *allocation.Tracker, tasks *activity.Tracker, failures *failure.Tr
 		} else {
 			l.addMissing(d, impact)
 		}
-		l.addCarried(d)
+		if !impact.Disabled {
+			l.addCarried(d)
+		}
 		l.bookAll(d)
 		l.recordBusyClock(d)
 		usage.add(d, l.entries)

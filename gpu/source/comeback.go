@@ -2,7 +2,6 @@ package source
 
 import (
 	"context"
-	"maps"
 	"slices"
 
 	"github.com/prometheus/prometheus/model/labels"
@@ -10,7 +9,7 @@ import (
 	"github.com/varvedb/varve/pkg/rules"
 )
 
-// A workload that a scheduler lists on both sides of a silence has run throughout, so its nodes have been up. Those
+// A workload that a scheduler lists on both sides of a silence, on nodes that are up, has run throughout. Those
 // facts do not lapse. Live evaluation cannot know that until the scheduler is back, and then asks for a correction; see
 // Step.LapsedSince. A computation of past steps reads ahead to the comeback, however far away it is.
 
@@ -46,18 +45,19 @@ func (s *Step) successorOf(old *feed) *feed {
 	return nil
 }
 
+func (s *Step) hasLapsed(key feedKey) bool { return s.feeds[key] != nil && s.feeds[key].hasLapsed }
+
 // endSilences sets LapsedSince, given the feeds that had lapsed by the previous step.
 func (s *Step) endSilences(lapsed []*feed) {
 	s.LapsedSince = 0
 	for _, old := range lapsed {
-		hasGone := s.feeds[old.feedKey] == nil || !s.feeds[old.feedKey].hasLapsed
-		if hasGone && old.hasWorkloads() && s.successorOf(old) != nil {
+		if s.hasLapsed(old.feedKey) {
+			continue
+		}
+		if successor := s.successorOf(old); successor != nil && len(s.confirm(old, successor).workloads) > 0 {
 			s.LapsedSince = earlierOf(s.LapsedSince, old.lapseTime())
 		}
 	}
-	maps.DeleteFunc(s.comebacks, func(key feedKey, _ comeback) bool {
-		return s.feeds[key] == nil || !s.feeds[key].hasLapsed
-	})
 }
 
 // earlierOf ignores a first time that is 0.
@@ -163,20 +163,31 @@ func (s *Scanner) readScheduler(
 	return in, nil
 }
 
-// confirm returns the workloads of an old feed that still run with GPUs at the first step of its successor. One that
-// has started in between only has the same name, as a requeued job or the pod of a StatefulSet does.
+// confirm returns the workloads of an old feed that still run with GPUs at the first step of its successor.
 func (s *Step) confirm(old, successor *feed) comeback {
 	c := comeback{workloads: map[WorkloadKey]bool{}, nodes: map[string]bool{}}
-	isOfSuccessor := func(r *Row) bool { return r.feed == successor }
+	ofSuccessor := func(rows []*Row) []*Row { // Or of another shard.
+		return keep(rows, func(r *Row) bool {
+			return r.feed != nil && r.feed.job() == successor.job() && !r.feed.isElsewhereThan(successor)
+		})
+	}
+	// A workload that has started in between only has the same name, as a requeued job or a StatefulSet's pod does.
 	isRestart := func(r *Row) bool { return r.Field == FieldStartTime && Millis(r.Value) > old.lastWord() }
+	// Kubernetes goes on listing the pods of a dead node.
+	isOnDeadNode := func(demand *Row) bool {
+		isDown := func(r *Row) bool { return r.Field == FieldNodeReady && r.Value == 0 }
+		return slices.ContainsFunc(ofSuccessor(s.NodeFacts[s.nodeNamedBy(demand)]), isDown)
+	}
 	for _, r := range old.rows {
-		if !isOfWorkload(r) {
+		if !isOfWorkload(r) || c.workloads[r.Claims().Key()] {
 			continue
 		}
 		key := r.Claims().Key()
-		running, demands := s.Running[key], s.Demands[key]
-		isListed := slices.ContainsFunc(running, isOfSuccessor) || slices.ContainsFunc(demands, isOfSuccessor)
-		if !isListed || len(running) == 0 || c.workloads[key] || slices.ContainsFunc(s.Times[key], isRestart) {
+		isSamePod := func(now *Row) bool { return now.other("uid") == r.other("uid") }
+		goesOn := slices.ContainsFunc(ofSuccessor(s.Running[key]), isSamePod)
+		demands := ofSuccessor(s.Demands[key])
+		if !goesOn || slices.ContainsFunc(ofSuccessor(s.Times[key]), isRestart) ||
+			slices.ContainsFunc(demands, isOnDeadNode) {
 			continue
 		}
 		for _, demand := range demands {

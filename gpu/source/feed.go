@@ -63,7 +63,6 @@ func (f *feed) currentUntil() int64 {
 // updateFeeds puts the current facts of each target in place of the earlier ones. times has the rows of
 // fieldSampleTime.
 func (s *Step) updateFeeds(facts map[target][]*Row, times map[seriesKey]*Row) {
-	lapsed := slices.DeleteFunc(slices.Collect(maps.Values(s.feeds)), func(f *feed) bool { return !f.hasLapsed })
 	var doubtful []*feed // The earlier facts of their targets stay, if those outlast a silence.
 	for t, rows := range facts {
 		for f, rows := range splitBySite(t, rows) {
@@ -88,7 +87,7 @@ func (s *Step) updateFeeds(facts map[target][]*Row, times map[seriesKey]*Row) {
 	}
 	s.dropReplacedFeeds()
 	s.dropSucceededFeeds()
-	s.endSilences(lapsed)
+	maps.DeleteFunc(s.comebacks, func(key feedKey, _ comeback) bool { return !s.hasLapsed(key) })
 }
 
 // fillFeed gives a new feed those of its facts that have not ended. That includes at least the newest.

@@ -51,39 +51,66 @@ func (s *Step) SiteOf(r *Row) string {
 	return best.Value
 }
 
-// siteLabel returns the label by which a feed differs from another of its kind, if that has a customary name. Other
-// labels may only tell the replicas of one scheduler apart.
-func (s *Step) siteLabel(f *feed) (best labels.Label) {
-	for _, l := range f.siteLabels {
-		if f.cluster == "" && s.sites[l] && usualSiteLabel.MatchString(l.Name) && best.Name == "" {
-			best = l
+// findReplicas returns the feeds that have a workload's run on a node in common with another. Whatever their labels
+// say, they show one scheduler.
+func (s *Step) findReplicas() map[*feed]bool {
+	if len(s.sites) == 0 {
+		return nil
+	}
+	type placement struct {
+		workload  WorkloadKey
+		node, run string
+	}
+	isReplica, first := map[*feed]bool{}, map[placement]*feed{}
+	for key, requests := range s.Requested {
+		for _, r := range requests {
+			at := placement{key, s.nodeNamedBy(r), s.RunOf(r)}
+			if first[at] = cmp.Or(first[at], r.feed); first[at] != r.feed {
+				isReplica[first[at]], isReplica[r.feed] = true, true
+			}
 		}
 	}
-	return best
+	return isReplica
+}
+
+// siteLabel returns the label by which a feed differs from another of its kind, if that has a customary name. Other
+// labels may only tell the shards of one scheduler apart.
+func (s *Step) siteLabel(f *feed) labels.Label {
+	isOfSite := func(l labels.Label) bool { return s.sites[l] && usualSiteLabel.MatchString(l.Name) }
+	i := slices.IndexFunc(f.siteLabels, isOfSite)
+	if i < 0 || f.cluster != "" || s.isReplica[f] {
+		return labels.Label{}
+	}
+	return f.siteLabels[i]
 }
 
 // siteName returns what a feed's own labels call its site, or "".
 func (s *Step) siteName(f *feed) string { return cmp.Or(f.cluster, s.siteLabel(f).Value) }
 
 // Namesakes returns the names of the nodes that the schedulers of several sites list, whether or not those have GPUs.
+// Replicas are known only by their workloads, so it takes at least one.
 func (s *Step) Namesakes() map[string]bool {
-	siteOf, isShared := map[string]labels.Label{}, map[string]bool{}
+	isShared := map[string]bool{}
+	if len(s.sites) == 0 || len(s.Requested) == 0 {
+		return isShared
+	}
+	siteOf := map[string]labels.Label{}
 	for _, f := range s.feeds {
 		site := s.siteLabel(f)
-		if site.Name == "" {
-			continue
-		}
-		for node := range f.nodes {
-			if siteOf[node] = cmp.Or(siteOf[node], site); siteOf[node] != site {
-				isShared[node] = true
+		for i := range f.rows {
+			if r := &f.rows[i]; r.Field == FieldNodeInfo && site.Name != "" {
+				node := s.nodeNamedBy(r)
+				if siteOf[node] = cmp.Or(siteOf[node], site); siteOf[node] != site {
+					isShared[node] = true
+				}
 			}
 		}
 	}
 	return isShared
 }
 
-// nameSitesWithoutGPUs names the sites whose schedulers have GPUs, none of which is in the GPU inventory. Such a site is
-// a second one like any other, so the other schedulers of its kind get their names too.
+// nameSitesWithoutGPUs names the sites whose schedulers have GPUs, none of which is in the GPU inventory. Such a site
+// is a second one like any other, so the other schedulers of its kind get their names too.
 func (s *Step) nameSitesWithoutGPUs(feeds []*feed, mentions map[NodeKey][]mention, isRecorded bool) {
 	hasNodes := map[*feed]bool{}
 	for _, all := range mentions {

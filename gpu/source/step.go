@@ -30,10 +30,11 @@ type Step struct {
 	// LapsedSince is 0, unless a scheduler is back whose workloads had lapsed. It is then the time at which they did.
 	LapsedSince int64
 
-	readers []Reader
-	targets map[instanceKey][]*Row
-	feeds   map[feedKey]*feed
-	sites   map[labels.Label]bool // See findSites.
+	readers   []Reader
+	targets   map[instanceKey][]*Row
+	feeds     map[feedKey]*feed
+	sites     map[labels.Label]bool // See findSites.
+	isReplica map[*feed]bool        // See findReplicas.
 
 	descriptions map[descriptionKey]*description
 	comebacks    map[feedKey]comeback // Of the lapsed feeds for which ReadComebacks has read ahead.
@@ -124,6 +125,7 @@ func (s *Step) Advance(at int64, in *Input, observeGPU func(*Row)) {
 	}
 	limitIndex(s.targets)
 
+	lapsed := slices.DeleteFunc(s.sortedFeeds(), func(f *feed) bool { return !f.hasLapsed })
 	s.updateFeeds(facts, times)
 	s.assignFeeds(nonFacts)
 	feeds := s.sortedFeeds()
@@ -143,6 +145,8 @@ func (s *Step) Advance(at int64, in *Input, observeGPU func(*Row)) {
 		limitIndex(index)
 	}
 	s.bridgeDescriptions()
+	s.isReplica = s.findReplicas()
+	s.endSilences(lapsed)
 }
 
 // indexRow indexes a row of a scheduler that is no fact.
