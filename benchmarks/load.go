@@ -62,6 +62,8 @@ type load struct {
 	metrics  []templateMetric
 	hostname hostnameSpelling // for encodeHistory
 	site     *sitePair        // If set, a stream sends its scrapes instead of the metrics. It serves only one stream.
+
+	crashEvery time.Duration // If set, a scheduler reports on the nodes, and they crash in turn; see crashTime.
 }
 
 // templateMetric holds the simulated values of a metric, by GPU and round.
@@ -291,6 +293,12 @@ func (s *sender) request(rounds roundSpan, i int) []byte {
 
 // encodeScrapes adds a node's samples, and the stale markers of each pod that ends.
 func (s *sender) encodeScrapes(node, replica int, rounds roundSpan) {
+	if s.crashEvery > 0 {
+		s.encodeReadiness(node, replica, rounds.last)
+		if s.roundStart(rounds.last) >= s.crashTime(node) {
+			return
+		}
+	}
 	podIn := func(round int) int { return podAt(node, s.roundStart(round)) }
 	for first := rounds.first; first <= rounds.last; {
 		pod, last := podIn(first), first

@@ -19,6 +19,8 @@ type rulesCommand struct {
 	Interval time.Duration `default:"1m" help:"Time between evaluations. The fleet is scraped twice as often."`
 
 	Offset time.Duration `default:"1m" help:"Query offset of the rules. Samples that are sent later cause corrections."`
+
+	CrashEvery time.Duration `help:"Let a node crash this often, and check that the ledger is corrected."`
 }
 
 // Validate is called by the flag parser.
@@ -26,8 +28,8 @@ func (c *rulesCommand) Validate() error {
 	if c.Duration <= 0 {
 		return errors.New("--duration must be positive")
 	}
-	if c.WarmUp < 0 || c.Offset < 0 {
-		return errors.New("--warm-up and --offset must not be negative")
+	if c.WarmUp < 0 || c.Offset < 0 || c.CrashEvery < 0 {
+		return errors.New("--warm-up, --offset and --crash-every must not be negative")
 	}
 	return nil
 }
@@ -67,6 +69,7 @@ func (c *rulesCommand) measure(ctx context.Context, s *store, model bool, result
 	// newLoad returns whole nodes in the past. This load is live, and may be smaller than a node.
 	l.start = time.Now().UnixMilli()
 	l.nodeSize = min(c.GPUs, gpusPerNode)
+	l.crashEvery = c.CrashEvery
 	stream := l.newStream(s.endpoint)
 	if err := stream.sendLive(ctx, c.WarmUp); err != nil {
 		return err
@@ -107,7 +110,8 @@ func (c *rulesCommand) measure(ctx context.Context, s *store, model bool, result
 	if !model {
 		return nil
 	}
-	return checkModel(ctx, s, stream, time.Now().Add(-c.Offset))
+	last := time.Now().Add(-c.Offset)
+	return errors.Join(checkModel(ctx, s, stream, last), checkCrashes(ctx, stream, last, c.Interval))
 }
 
 // evaluations returns how many steps the rulers have completed, and their total wall time.
@@ -143,7 +147,8 @@ func checkModel(ctx context.Context, s *store, stream *stream, at time.Time) err
 		if err != nil {
 			return err
 		}
-		if failures > 0 || int(gpus) != stream.gpus() {
+		crashed := stream.crashesBefore(at) * stream.nodeSize // The last of them may still count.
+		if failures > 0 || int(gpus) > stream.gpus() || int(gpus) < stream.gpus()-crashed {
 			return fmt.Errorf("%.0f failures, and %.0f GPUs with workloads\n%s", failures, gpus, s.processes[0].tail())
 		}
 	}
