@@ -394,6 +394,7 @@ func TestInvalidFlags(t *testing.T) {
 		{[]string{"compact"}, "--shards", "-1"},
 		{[]string{"rules"}, "--duration", "0"},
 		{[]string{"rules"}, "--warm-up", "-1s"},
+		{[]string{"rules"}, "--crash-every", "-1s"},
 	} {
 		t.Run(tc.command[0]+" "+tc.flag, func(t *testing.T) {
 			// The missing store ends the command early if the flag is accepted.
