@@ -109,6 +109,7 @@ type identified struct {
 	haReplica string
 	names     unique.Handle[string] // The label names, each followed by 0xff. Few sets differ in them.
 	hasNode   bool
+	earlier   *identified // The result for the key that was used before, if any. It has none itself.
 }
 
 // NameKey is a map key that tells stored series apart by their ID. It is much shorter than their labels.
@@ -125,11 +126,15 @@ func (i *Identifier) NameKey(n Name) NameKey {
 	return NameKey{id: known.id, names: known.names, haReplica: known.haReplica, metric: n.Metric}
 }
 
-// identify caches its result in the label set, which the series of many metrics and blocks may share.
+// identify caches its result in the label set, which the series of many metrics and blocks may share. The set keeps two
+// results, because each step of the GPU model reads it both with and without deduplication.
 func (i *Identifier) identify(n Name) *identified {
 	i.setMetric(n.Metric)
-	if known := n.Set.identified.Load(); known != nil && known.key == i.key {
-		return known
+	last := n.Set.identified.Load()
+	for known := last; known != nil; known = known.earlier {
+		if known.key == i.key {
+			return known
+		}
 	}
 	i.labels = n.Set.Append(i.labels[:0])
 	names := make([]byte, 0, 512)
@@ -140,6 +145,10 @@ func (i *Identifier) identify(n Name) *identified {
 	known := &identified{key: i.key, haReplica: i.HAReplica(n.Get), names: unique.Make(string(names))}
 	known.hasNode = hasNode(n)
 	known.id = i.ID(i.labels) // It may rename i.labels, whereas names must hold the stored ones.
+	if last != nil {
+		known.earlier = new(*last)
+		known.earlier.earlier = nil
+	}
 	n.Set.identified.Store(known)
 	return known
 }

@@ -23,7 +23,7 @@ type Name struct {
 // labels, so their series can share one.
 type LabelSet struct {
 	key        SetKey
-	identified atomic.Pointer[identified] // The last result of Identifier.identify.
+	identified atomic.Pointer[identified] // The last results of Identifier.identify.
 }
 
 // LabelSetBytes approximates the heap size of a LabelSet and its entry in a cache, excluding the encoded labels.

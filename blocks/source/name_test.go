@@ -81,3 +81,26 @@ func TestSetKeyCompareAgreesWithLabels(t *testing.T) {
 		}
 	}
 }
+
+func TestLabelSetKeepsTwoIdentities(t *testing.T) {
+	name := ParseName(series.FromStrings("__name__", "x", "node", "n1", "replica", "a", "zone", "z"))
+	identifier := func(replicaLabels ...string) *Identifier {
+		return NewIdentifier(Identity{ReplicaLabels: replicaLabels}, "x")
+	}
+	identifiers := []*Identifier{identifier(), identifier("replica"), identifier("zone")}
+	var keys []NameKey
+	for _, i := range identifiers {
+		keys = append(keys, i.NameKey(name))
+	}
+	require.NotEqual(t, keys[0], keys[1])
+	require.NotEqual(t, keys[1], keys[2])
+
+	alternate := func() {
+		identifiers[1].NameKey(name)
+		identifiers[2].NameKey(name)
+	}
+	require.Zero(t, testing.AllocsPerRun(10, alternate))
+	for _, n := range []int{1, 2, 0, 2, 1} {
+		require.Equal(t, keys[n], identifiers[n].NameKey(name))
+	}
+}
