@@ -153,11 +153,14 @@ func (s *Scanner) readScheduler(
 			if isWanted := r.Traits&isFact != 0 || r.Field == FieldStartTime; !isWanted || r.schedulerName() != f.scheduler {
 				continue
 			}
-			rows, err := s.read(ctx, query, r, steps, only)
-			if err != nil {
-				return nil, err
+			// The follow-up read ends the facts of an old list that has been served up to the comeback.
+			for ; r != nil; r = r.Then {
+				rows, err := s.read(ctx, query, r, steps, only)
+				if err != nil {
+					return nil, err
+				}
+				in.tables = append(in.tables, rows)
 			}
-			in.tables = append(in.tables, rows)
 		}
 	}
 	return in, nil
