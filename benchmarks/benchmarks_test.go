@@ -392,6 +392,9 @@ func TestInvalidFlags(t *testing.T) {
 		{[]string{"age", dir}, "--idle", "-1s"},
 		{[]string{"compact"}, "--metrics", "-1"},
 		{[]string{"compact"}, "--shards", "-1"},
+		{[]string{"site"}, "--lag", "1m"},
+		{[]string{"site", "--now", "--gpus=8"}, "--missed", "1"},
+		{[]string{"site", "--now", "--gpus=8"}, "--renewed", "3h"},
 		{[]string{"rules"}, "--duration", "0"},
 		{[]string{"rules"}, "--warm-up", "-1s"},
 		{[]string{"rules"}, "--crash-every", "-1s"},
@@ -512,6 +515,13 @@ func TestCommands(t *testing.T) {
 		"site": {
 			[]string{"site", "--nodes=1", "--duration=2m", "--settle=0s", "--min-cpu=0", store("varve")},
 			[]string{"Query CPU, ms: workloads, memory", "Samples lost per series after SIGTERM | 0", "Failed writes | 0"},
+		},
+		"the present": { // Two stores get the same samples, and so must agree.
+			[]string{
+				"site", "--now", "--gpus=8", "--duration=2h", "--stride=10", "--lag=5m", "--missed=0.01", "--renewed=30m",
+				"--settle=0s", "--min-cpu=0", store("varve"), store("varve,name=second"),
+			},
+			[]string{"Query CPU, ms: mean utilization, 5h at 2m", "All of present-held-out, kind rule, CPU ms"},
 		},
 		"GPUs through a cut": {
 			[]string{

@@ -64,10 +64,13 @@ type load struct {
 	site     *sitePair        // If set, a stream sends its scrapes instead of the metrics. It serves only one stream.
 
 	crashEvery time.Duration // If set, a scheduler reports on the nodes, and they crash in turn; see crashTime.
+	missed     float64       // The share of the scrapes that fail, and so leave stale markers.
+	renewal    int64         // If set, all nodes get another pod at this time, in Unix milliseconds.
 }
 
 // templateMetric holds the simulated values of a metric, by GPU and round.
 type templateMetric struct {
+	name   string
 	label  series.LabelBytes // __name__
 	unique series.LabelBytes // sorts after all other labels; empty without UniqueLabels
 	values [][]float64
@@ -110,7 +113,7 @@ func newLoad(f loadFlags, gpus int, now time.Time) (*load, error) {
 		}
 	}
 	for _, name := range slices.Sorted(maps.Keys(byMetric)) {
-		m := templateMetric{label: series.FromStrings(model.MetricNameLabel, name), values: byMetric[name]}
+		m := templateMetric{name: name, label: series.FromStrings(model.MetricNameLabel, name), values: byMetric[name]}
 		if f.UniqueLabels {
 			m.unique = series.FromStrings("sensor", fmt.Sprint(len(l.metrics)))
 		}
@@ -167,6 +170,11 @@ func (l *load) scrapeTime(node, replica, round int) int64 {
 		t += jitter
 	}
 	return t
+}
+
+// misses reports whether a scrape fails.
+func (l *load) misses(node, replica, round int) bool {
+	return l.missed > 0 && float64(mix(round, replica, node)) < l.missed*math.MaxInt64
 }
 
 // podAt numbers the pod that occupies a node at t, in Unix milliseconds.
@@ -299,7 +307,13 @@ func (s *sender) encodeScrapes(node, replica int, rounds roundSpan) {
 			return
 		}
 	}
-	podIn := func(round int) int { return podAt(node, s.roundStart(round)) }
+	podIn := func(round int) int {
+		t := s.roundStart(round)
+		if s.renewal != 0 && t >= s.renewal {
+			return -podAt(node, t) // No earlier pod has a negative number.
+		}
+		return podAt(node, t)
+	}
 	for first := rounds.first; first <= rounds.last; {
 		pod, last := podIn(first), first
 		for last < rounds.last && podIn(last+1) == pod {
@@ -332,7 +346,7 @@ func (s *sender) encodePod(node, replica int, rounds roundSpan, pod int, stale b
 			for k, t := range s.times {
 				round := rounds.first + k
 				switch {
-				case stale:
+				case stale, s.misses(node, replica, round):
 					s.enc.Sample(0, t, math.Float64frombits(value.StaleNaN))
 				case s.Histograms:
 					s.enc.Histogram(series.Histogram{T: t, H: s.histogram(gpu, metric, round)})

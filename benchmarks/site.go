@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -28,6 +29,7 @@ type siteCommand struct {
 	Repeat   int           `default:"1" help:"Runs per store, in alternating order."`
 	Settle   time.Duration `default:"3s" help:"Pause after writes and restarts. Its CPU time counts toward them."`
 	Meter    meter         `embed:""`
+	Present  presentFlags  `embed:""`
 }
 
 // siteRefresh is the time range of samples after which the dashboards run their queries again.
@@ -50,11 +52,12 @@ func (c *siteCommand) Validate() error {
 	if c.Day && c.GPUs > 0 {
 		return errors.New("--day needs whole nodes; for a day of GPUs, use the compact command")
 	}
-	if !c.Day && (c.Interval > siteRefresh || c.Duration < c.Interval || c.Duration > blockDue) {
+	outlastsHead := c.Duration > blockDue && !c.Present.Now
+	if !c.Day && (c.Interval > siteRefresh || c.Duration < c.Interval || outlastsHead) {
 		return fmt.Errorf("without --day, --interval must be at most %s, and --duration from --interval to %s",
 			siteRefresh, blockDue)
 	}
-	return c.Meter.validate()
+	return cmp.Or(c.Present.validate(c), c.Meter.validate())
 }
 
 // Run sends the same requests to each store, in a new directory for each repetition.
@@ -64,12 +67,14 @@ func (c *siteCommand) Run(ctx context.Context, targets []*target, stdout io.Writ
 			return fmt.Errorf("--day: %w", err)
 		}
 	}
-	set, subject := "site", fmt.Sprintf("%d whole nodes, with %d queues each,", c.Nodes, c.Queues)
-	if c.GPUs > 0 {
-		set, subject = "recent", fmt.Sprintf("%d GPUs with 147 metrics", c.GPUs)
+	sets, subject := []string{"site"}, fmt.Sprintf("%d whole nodes, with %d queues each,", c.Nodes, c.Queues)
+	if c.Present.Now {
+		sets, subject = []string{"present", "present-held-out"}, c.Present.describe(c.GPUs)
+	} else if c.GPUs > 0 {
+		sets, subject = []string{"recent"}, fmt.Sprintf("%d GPUs with 147 metrics", c.GPUs)
 	}
 	const anyName = ""
-	queries, err := readQueries([]string{set}, anyName)
+	queries, err := readQueries(sets, anyName)
 	if err != nil {
 		return err
 	}
@@ -88,7 +93,7 @@ func (c *siteCommand) Run(ctx context.Context, targets []*target, stdout io.Writ
 		if report.load, err = c.newLoad(now); err != nil { // A simulated site cannot be rewound.
 			return fmt.Errorf("generate load: %w", err)
 		}
-		if err := c.measure(ctx, t, queries, report); err != nil {
+		if err := c.measure(ctx, t, queries, report, epochBefore(now)); err != nil {
 			return fmt.Errorf("%s: %w", t.name, err)
 		}
 	}
@@ -98,6 +103,9 @@ func (c *siteCommand) Run(ctx context.Context, targets []*target, stdout io.Writ
 // newLoad returns the same samples for the same time.
 func (c *siteCommand) newLoad(now time.Time) (_ *load, err error) {
 	flags := loadFlags{HA: true, Duration: c.Duration, Interval: c.Interval, Batch: 2000, Senders: c.Senders, Tenants: 1}
+	if c.Present.Now {
+		return c.Present.newLoad(flags, c.GPUs, epochBefore(now))
+	}
 	if c.GPUs > 0 {
 		flags.Profile = fleet.H100Full
 		return newLoad(flags, c.GPUs, now)
@@ -112,8 +120,10 @@ func (c *siteCommand) newLoad(now time.Time) (_ *load, err error) {
 	return l, err
 }
 
-// measure sends the report's load to a new store.
-func (c *siteCommand) measure(ctx context.Context, t *target, queries []query, report *runReport) error {
+// measure sends the report's load to a new store. epoch matters only to --now.
+func (c *siteCommand) measure(
+	ctx context.Context, t *target, queries []query, report *runReport, epoch time.Time,
+) error {
 	l := report.load
 	settings := &runCommand{
 		Load: l.loadFlags, WriteOnly: time.Hour, Refresh: siteRefresh, Settle: c.Settle, VisibleWithin: time.Minute,
@@ -126,10 +136,17 @@ func (c *siteCommand) measure(ctx context.Context, t *target, queries []query, r
 	if c.Day && t.Kind == varveKind { // Cut blocks as fast as the samples arrive, and compact them afterward.
 		args = append(fastUploadArgs(), "--compactor.interval=24h")
 	}
+	skew := time.Until(epoch).Round(time.Second)
+	if c.Present.Now && t.Kind == varveKind {
+		args = []string{fmt.Sprint("--clock-skew=", skew)}
+	}
 	return withStore(ctx, t, args, func(s *store) error {
 		r := &runner{runCommand: settings, store: s, stream: l.newStream(s.endpoint), queries: queries, report: report}
 		if c.Day {
 			return r.measureDay(ctx)
+		}
+		if c.Present.Now {
+			return (&presentRunner{runner: r, lag: c.Present.Lag, epoch: epoch, skew: skew}).measure(ctx, c.Stride)
 		}
 		return r.measureHead(ctx, c.Stride)
 	})
