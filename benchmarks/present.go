@@ -43,7 +43,7 @@ func epochBefore(now time.Time) time.Time {
 func (f presentFlags) validate(c *siteCommand) error {
 	switch {
 	case !f.Now && f != presentFlags{HA: true}:
-		return errors.New("--no-ha, --lag, --missed and --renewed need --now")
+		return errors.New("--no-ha, --lag, --missed and --renewed must be used with --now")
 	case f.Now && c.GPUs == 0:
 		return errors.New("--now needs --gpus")
 	case f.Lag < 0 || f.Renewed < 0 || (f.Now && f.Lag+f.Renewed >= c.Duration):
