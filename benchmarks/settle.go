@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/http"
 	"path/filepath"
 	"time"
 
@@ -41,7 +42,7 @@ func (s *store) waitZero(ctx context.Context, names ...string) error {
 
 // flush makes VictoriaMetrics write out its buffers, as it would have done in real time.
 func (s *store) flush(ctx context.Context) error {
-	_, err := get(ctx, s.queryURL+"/internal/force_flush")
+	_, err := s.do(ctx, http.MethodPost, s.queryURL+"/internal/force_flush", nil, nil)
 	return err
 }
 
@@ -64,7 +65,7 @@ func (s *store) merge(ctx context.Context) error {
 	if err := s.flush(ctx); err != nil {
 		return err
 	}
-	if _, err := get(ctx, s.queryURL+"/internal/force_merge"); err != nil {
+	if _, err := s.do(ctx, http.MethodPost, s.queryURL+"/internal/force_merge", nil, nil); err != nil {
 		return err
 	}
 	return errors.Join(s.waitIdle(ctx, 6*time.Second), s.waitZero(ctx, "vm_active_merges"))
