@@ -86,13 +86,16 @@ func (t *Tracker) observe(h *allocation.Host, signals []inventory.Fault, isUnmon
 		t.nodes[h.NodeKey] = n
 	}
 	isNewToScheduler := isNew || (h.Listed && n.lastListed == 0)
-	hasFirstGPUs := !isNew && len(n.host.GPUs) == 0 && len(h.GPUs) > 0
+	isNewToExporter := isNew || (len(n.host.GPUs) == 0 && len(h.GPUs) > 0)
 	t.setHost(n, h)
 
 	for _, f := range slices.Concat(signals, t.currentFaults(n, isUnmonitored)) {
 		e := t.note(n, f)
-		isStated := e.Kind == inventory.KindStated
-		isFirstSight := isNew || (isNewToScheduler && isStated) || (hasFirstGPUs && !isStated)
+		// A fault that is in a source's first report of the node may always have been there.
+		isFirstSight := isNewToExporter
+		if e.Kind == inventory.KindStated {
+			isFirstSight = isNewToScheduler
+		}
 		if isFirstSight && e.isTolerable() {
 			e.makeStanding()
 		}

@@ -1,6 +1,7 @@
 package source
 
 import (
+	"cmp"
 	"context"
 	"slices"
 
@@ -55,24 +56,16 @@ func (s *Step) endSilences(lapsed []*feed) {
 			continue
 		}
 		if successor := s.successorOf(old); successor != nil && len(s.confirm(old, successor).workloads) > 0 {
-			s.LapsedSince = earlierOf(s.LapsedSince, old.lapseTime())
+			s.LapsedSince = min(cmp.Or(s.LapsedSince, s.Time), old.lapseTime())
 		}
 	}
-}
-
-// earlierOf ignores a first time that is 0.
-func earlierOf(a, b int64) int64 {
-	if a == 0 {
-		return b
-	}
-	return min(a, b)
 }
 
 // ConfirmedSince returns since when a later comeback has kept any workload from lapsing, or 0.
 func (s *Step) ConfirmedSince() (since int64) {
 	for key, c := range s.comebacks {
 		if len(c.workloads) > 0 {
-			since = earlierOf(since, s.feeds[key].lapseTime())
+			since = min(cmp.Or(since, s.Time), s.feeds[key].lapseTime())
 		}
 	}
 	return since
