@@ -149,15 +149,9 @@ func Parse(s *Source, content []byte) error {
 // checkModels validates the rules for models of GPUs.
 func (s *Source) checkModels() error {
 	for i, p := range s.Partitions {
-		example := p.Share // Each group of the profile's pattern stands for 1.
-		if p.Profile.Regexp != nil {
-			ones := make([]int, 0, 2*p.Profile.NumSubexp()+2)
-			for range p.Profile.NumSubexp() + 1 {
-				ones = append(ones, 0, 1)
-			}
-			example = string(p.Profile.ExpandString(nil, p.Share, "1", ones))
-		}
-		if math.IsNaN(parseShare(example)) {
+		// A group of the profile's pattern may be the numerator or the denominator, so try a small and a large number.
+		isShare := func(number string) bool { return !math.IsNaN(parseShare(p.Profile.expandAll(p.Share, number))) }
+		if !isShare("1") && !isShare("1000") {
 			return fmt.Errorf("partitions: entry %d has the share %q, want a fraction up to 1, such as $1/7", i+1, p.Share)
 		}
 	}
@@ -167,6 +161,14 @@ func (s *Source) checkModels() error {
 		}
 	}
 	return nil
+}
+
+// expandAll returns a template as it would be if every group of the pattern had matched the same text.
+func (p pattern) expandAll(template, text string) string {
+	if p.Regexp == nil {
+		return template
+	}
+	return string(p.ExpandString(nil, template, text, slices.Repeat([]int{0, len(text)}, p.NumSubexp()+1)))
 }
 
 // parseShare returns the value of a fraction such as 3/7, or NaN if it is no part of a GPU.
