@@ -97,6 +97,11 @@ var planners = sync.Pool{New: func() any { return &planner{} }}
 // AppendFloats implements samples.Reader for the deduplicated samples.
 func (s Series) AppendFloats(dst *samples.Floats, mint, maxt int64, _ int) error {
 	s.MinTime, s.MaxTime = max(s.MinTime, mint), min(s.MaxTime, maxt)
+	first, firstFrom := s.knownFirst()
+	if firstFrom == math.MinInt64 {
+		return samples.Append(dst, s.Replicas[first].Samples, s.MinTime, s.MaxTime, samples.All)
+	}
+
 	p := planners.Get().(*planner)
 	defer func() {
 		for i := range p.replicas {
@@ -104,7 +109,7 @@ func (s Series) AppendFloats(dst *samples.Floats, mint, maxt int64, _ int) error
 		}
 		planners.Put(p)
 	}()
-	runs, err := p.plan(s, dst.Needed)
+	runs, err := p.plan(s, firstFrom, dst.Needed)
 	if err != nil {
 		return err
 	}
@@ -139,7 +144,7 @@ type planner struct {
 	now        int64
 	mint, maxt int64 // the plannedRange
 	readMaxt   int64 // the end of the ReadRange
-	outputMaxt int64 // Series.MaxTime
+	firstFrom  int64 // see Series.knownFirst
 
 	win   windowPoints
 	runs  []run
@@ -150,7 +155,7 @@ type planner struct {
 // and have their values at the needed timestamps. The result is valid until the next call.
 //
 // Selecting runs takes only timestamps and stale markers, so other values are read only to switch between replicas.
-func (p *planner) plan(in Series, needed samples.Spans) ([]run, error) {
+func (p *planner) plan(in Series, firstFrom int64, needed samples.Spans) ([]run, error) {
 	n := len(in.Replicas)
 	p.replicas = slices.Grow(p.replicas[:0], n)[:n]
 	p.win.points = slices.Grow(p.win.points[:0], n)[:n]
@@ -159,17 +164,16 @@ func (p *planner) plan(in Series, needed samples.Spans) ([]run, error) {
 	}
 	slices.SortFunc(p.replicas, func(a, b replica) int { return cmp.Compare(a.ID, b.ID) })
 	p.now = in.Now
-	p.outputMaxt = in.MaxTime
+	p.firstFrom = firstFrom
 	p.runs = p.runs[:0]
 	p.final = 0
 	p.mint, p.maxt = plannedRange(in.MinTime, in.MaxTime, in.Now)
 	_, p.readMaxt = ReadRange(in.MinTime, in.MaxTime, in.Now)
 
-	// These two shortcuts go by each replica's Pace, a summary of its timestamps that needs no decoding; see pace.go.
-	if in.MinTime > in.MaxTime || p.knownEmpty(in.MinTime, in.MaxTime) {
+	if in.MinTime > in.MaxTime || n == 0 {
 		return nil, nil
 	}
-	if p.knownFirst(in.MaxTime) {
+	if firstFrom == math.MinInt64 {
 		return p.planFirst(in.MinTime, in.MaxTime, needed)
 	}
 

@@ -16,8 +16,9 @@ func Iterate(it chunkenc.Iterator, in Series) chunkenc.Iterator {
 	if !ok {
 		s = &iterator{}
 	}
+	_, firstFrom := in.knownFirst()
 	// The caller may ask for any value, and the zero Spans contains every timestamp.
-	s.rest, s.err = s.planner.plan(in, samples.Spans{})
+	s.rest, s.err = s.planner.plan(in, firstFrom, samples.Spans{})
 	s.it = nil
 	s.typ = chunkenc.ValNone
 	s.mint = in.MinTime

@@ -172,6 +172,98 @@ func TestPaceOfReplicasThatEnd(t *testing.T) {
 	require.Greater(t, shortcuts, 500)
 }
 
+// Pods come and go, so most series are born or end within the range of a panel, which both replicas see in their next
+// scrape. The changes lie anywhere or within a few steps of a full hour or the present, and some replicas are late for
+// them. As in an ingester, each two hours may have a pace of their own, or none.
+func TestPaceOfWholeLives(t *testing.T) {
+	const hour = 3_600_000
+	var ordinary, sole int
+	for seed := range max(6000, seeds()) {
+		rng := rand.New(rand.NewPCG(seed, 13))
+		interval := 30_000 + rng.Int64N(150_000)
+		isOrdinary := rng.IntN(3) == 0
+		sometimes := func() bool { return !isOrdinary && rng.IntN(3) == 0 }
+		near := func(t int64) int64 { return t - 5*interval + rng.Int64N(10*interval) }
+		now := 5*hour + rng.Int64N(hour)
+		change := func() int64 {
+			if sometimes() {
+				return near(min((1+rng.Int64N(6))*hour, now))
+			}
+			return hour/2 + rng.Int64N(7*hour)
+		}
+		if sometimes() {
+			now = near(5*hour + hour/12)
+		}
+		begin, end := change(), change()
+		begin, end = min(begin, end), max(begin, end)
+		mint := rng.Int64N(now)
+		maxt := []int64{now, mint + rng.Int64N(now-mint)}[rng.IntN(2)]
+
+		plain := dedup.Series{MinTime: mint, MaxTime: maxt, Now: now}
+		withPace := plain
+		for _, id := range []string{"b", "a", "c"}[:2+rng.IntN(4)/3] {
+			step, jitter, skew, from, to, sent := interval, int64(50), rng.Int64N(3*interval), begin, end, now
+			if sometimes() {
+				step, jitter = interval*(75+rng.Int64N(80))/100, 1+rng.Int64N(interval/9)
+			}
+			if sometimes() {
+				from, to = begin+rng.Int64N(interval), end+rng.Int64N(interval)
+			}
+			if sometimes() {
+				sent -= rng.Int64N([]int64{2 * interval, 2 * hour}[rng.IntN(2)])
+			}
+			var scraped []sample
+			for at := from + rng.Int64N(step); at <= sent; at += step + rng.Int64N(jitter) {
+				if at < to {
+					scraped = append(scraped, sample{t: at, v: float64(hour + at - skew)})
+					continue
+				}
+				if !sometimes() {
+					scraped = append(scraped, sample{t: at, v: stale})
+				}
+				break
+			}
+			r := &pacedInParts{paced: paced{samples: cutChunks(t, scraped)}}
+			for part := range r.parts {
+				inOtherPart := func(s sample) bool { return min(s.t/(2*hour), 2) != int64(part) }
+				pace, err := dedup.MeasurePace(cutChunks(t, slices.DeleteFunc(slices.Clone(scraped), inOtherPart)))
+				require.NoError(t, err)
+				if part > 0 || !sometimes() {
+					r.parts[part] = &pace
+				}
+			}
+			plain.Replicas = append(plain.Replicas, dedup.Replica{ID: id, Samples: r.samples})
+			withPace.Replicas = append(withPace.Replicas, dedup.Replica{ID: id, Samples: r})
+		}
+
+		want := read(t, dedup.Iterate(nil, plain))
+		requireSamples(t, want, read(t, dedup.Iterate(nil, withPace)), "seed %d", seed)
+		requireSameInBulk(t, want, withPace)
+		if isOrdinary && mint < min(begin, end) && end < maxt {
+			ordinary++
+			if _, ok := withPace.Sole(); ok {
+				sole++
+			}
+		}
+	}
+	// The others change within a few steps of a full hour, which at these long intervals is a large share.
+	require.Greater(t, sole, ordinary/2)
+}
+
+// pacedInParts has a pace, or nil, for each of the first two ranges of two hours, and for the time after them.
+type pacedInParts struct {
+	paced
+	parts [3]*dedup.Tail
+}
+
+func (p *pacedInParts) Pace(mint, maxt int64) (dedup.Tail, bool) {
+	part := func(t int64) int64 { return min(max(t, 0)/7_200_000, 2) }
+	if pace := p.parts[part(mint)]; pace != nil && part(mint) == part(maxt) {
+		return *pace, true
+	}
+	return dedup.Tail{}, false
+}
+
 // a stops without a stale marker, so the output switches to b for that. b lags, which drops a's last values.
 func TestPaceAwaitsAnotherReplicasStaleMarker(t *testing.T) {
 	a := generate(0, 601, 15, func(at float64) float64 { return at })

@@ -17,7 +17,6 @@ import (
 type replica struct {
 	Replica
 	isUpMetric bool
-	pacer      Pacer // Replica.Samples if it implements Pacer, or else nil
 
 	buf           samples.Iterator
 	points        points // buf, as planning sees it
@@ -36,7 +35,6 @@ func (r *replica) reset(in Replica, up bool) {
 	r.Replica = in
 	r.isUpMetric = up
 	r.points = points{}
-	r.pacer, _ = in.Samples.(Pacer)
 	r.complete = false
 	r.exhausted = false
 	r.hasHistograms = false

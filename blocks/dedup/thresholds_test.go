@@ -137,12 +137,32 @@ func TestPaceSparesTheSecondReplica(t *testing.T) {
 
 func TestPaceForgetsAnHourThatStartedLate(t *testing.T) {
 	coversFirstHour := func(firstScrape float64) bool {
-		pace, err := dedup.MeasurePace(cutChunks(t, generate(firstScrape, 4000, 60, constant(1))))
-		require.NoError(t, err)
-		return pace.Last-int64(pace.Span) < 0
+		var pace dedup.Pace
+		pace.Restart(-1) // Unlike a birth, nothing tells where the samples before the hour lie.
+		for _, s := range generate(firstScrape, 4000, 60, constant(1)) {
+			pace.Add(s.t, false)
+		}
+		return pace.Since() <= 0
 	}
 	require.True(t, coversFirstHour(59.999))
 	require.False(t, coversFirstHour(60))
+}
+
+func TestPaceKeepsABirthUntilALateSample(t *testing.T) {
+	const born = 1_200_000
+	pace, err := dedup.MeasurePace(cutChunks(t, generate(born/1000, 9000, 60, constant(1))))
+	require.NoError(t, err)
+	isSole := func() bool {
+		s := dedup.Series{MaxTime: 9_000_000, Now: 9_000_000}
+		s.Replicas = []dedup.Replica{{ID: "a", Samples: &paced{pace: pace}}, {ID: "b", Samples: &paced{pace: pace}}}
+		_, ok := s.Sole()
+		return ok
+	}
+	require.True(t, isSole())
+	pace.Trim(born - 1)
+	require.True(t, isSole(), "a cut before the birth")
+	pace.Forget(born - 1)
+	require.False(t, isSole(), "a late sample before the birth")
 }
 
 func TestPaceKeepsALastSampleAtTheStartOfTheRange(t *testing.T) {

@@ -21,7 +21,8 @@ type Floats struct {
 	NeededValues Spans
 	Incomplete   bool
 
-	it chunkenc.Iterator // kept for reuse by AppendByIterator
+	it      chunkenc.Iterator // kept for reuse by AppendByIterator
+	scratch []byte            // kept for reuse by Sequence
 }
 
 // Len returns the number of samples.

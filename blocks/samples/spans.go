@@ -27,6 +27,14 @@ func (s Spans) Next(t int64) (first, last int64) {
 	return max(t, start), start + s.Length - 1
 }
 
+// Previous returns the last timestamp at or before t in the set, or one before Origin if there is none.
+func (s Spans) Previous(t int64) int64 {
+	if s.Period == 0 || t < s.Origin {
+		return t
+	}
+	return t - max(0, (t-s.Origin)%s.Period-(s.Length-1))
+}
+
 // Overlaps reports whether the set has a timestamp in [mint, maxt].
 func (s Spans) Overlaps(mint, maxt int64) bool {
 	first, _ := s.Next(mint)

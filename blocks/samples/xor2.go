@@ -180,6 +180,11 @@ func decodeXOR2(times, values []int64, b []byte, starts *xor2Starts, maxt int64)
 		w := load57(b, pos)
 		switch {
 		case i == 1: // has only a value
+		case w>>61 <= 0b100 && w>>56 != 0 && width <= maxUsualWidth && starts.from >= len(times):
+			c := usualCursor{pos: pos, t: t, v: v}
+			i += c.decode(times[i:], values[i:], b, step, maxt, leading, width)
+			pos, t, v = c.pos, c.t, c.v
+			continue
 		case w>>60 == 0: // each 0 repeats the step and the value
 			// Take as many as w holds, unless start timestamps come between them.
 			n := min(bits.LeadingZeros64(w), 57, len(times)-i, max(1, starts.from-i))
@@ -244,6 +249,38 @@ func decodeXOR2(times, values []int64, b []byte, starts *xor2Starts, maxt int64)
 		return 0, errCorruptChunk
 	}
 	return i, nil
+}
+
+// maxUsualWidth is the widest XOR that one load57 returns along with its prefix.
+const maxUsualWidth = 57 - 3
+
+// usualCursor is the state of decodeXOR2 that the usual sample changes: one with the prefix 0 or 100.
+type usualCursor struct {
+	pos uint
+	t   int64
+	v   uint64
+}
+
+// decode decodes usual samples, and returns their number. It stops before any other, after maxt, and near the end of b.
+// It is apart from decodeXOR2 because that has more variables than the CPU has registers.
+func (c *usualCursor) decode(times, values []int64, b []byte, step, maxt int64, leading, width uint) (n int) {
+	pos, t, v := c.pos, c.t, c.v
+	window := ^uint64(0) << ((64 - width) % 64) >> (leading % 64)
+	values = values[:len(times)]
+	for n < len(times) && pos/8+8 <= uint(len(b)) {
+		w := load57(b, pos)
+		if w>>61 > 0b100 || t > maxt {
+			break
+		}
+		changed := uint64(int64(w) >> 63)
+		v ^= w << 3 >> (leading % 64) & window & changed
+		pos += 1 + (2+width)&uint(changed)
+		t += step
+		times[n], values[n] = t, int64(v)
+		n++
+	}
+	c.pos, c.t, c.v = pos, t, v
+	return n
 }
 
 // load57 returns at least 57 bits from bit offset pos, aligned to the left.

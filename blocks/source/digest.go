@@ -51,8 +51,11 @@ func NewGrouper(req Request) *Grouper {
 
 // Of returns the group of a series in a NameTable.
 func (g *Grouper) Of(table Table, ref Ref) Group {
-	name := &table.(*NameTable).Names[ref.Row]
-	if !g.bySlot || ref.hasNode || hasNode(*name) {
+	if !g.bySlot || ref.hasNode {
+		return Group(ref.ID.NodeLocality())
+	}
+	name := table.(*NameTable).Name(ref.Row)
+	if hasNode(name) {
 		return Group(ref.ID.NodeLocality())
 	}
 	g.buf = name.AppendLabelBytes(g.buf[:0])
@@ -114,8 +117,8 @@ func (d *Digest) add(table *NameTable, ref Ref) {
 	var hash uint64
 	hash, d.Known = checksummer.Checksum(ref)
 	hash = Mix(hash, ref.ID.Hash)
-	hash = Mix(hash, xxhash.Sum64String(table.Names[ref.Row].Metric))
-	hash = Mix(hash, xxhash.Sum64String(table.HAReplicas[ref.Row]))
+	hash = Mix(hash, xxhash.Sum64String(table.Name(ref.Row).Metric))
+	hash = Mix(hash, xxhash.Sum64String(table.HAReplica(ref.Row)))
 	d.Checksum += hash
 }
 

@@ -1,14 +1,9 @@
 package source
 
 import (
-	"cmp"
 	"context"
-	"maps"
-	"math/bits"
 	"slices"
 	"sort"
-	"strings"
-	"unique"
 
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
@@ -20,21 +15,24 @@ import (
 
 // NameTable is a Table whose labels are in memory.
 type NameTable struct {
-	Names      []Name   // By row.
-	HAReplicas []string // By row.
+	Names
 	Loader
 }
 
+// Names provides the labels of a NameTable. It is safe for concurrent use.
+type Names interface {
+	Name(row uint32) Name
+	// HAReplica is Table.HAReplica.
+	HAReplica(row uint32) string
+}
+
 // Get implements Table.
-func (t *NameTable) Get(row uint32, name string) string { return t.Names[row].Get(name) }
+func (t *NameTable) Get(row uint32, name string) string { return t.Name(row).Get(name) }
 
 // Append implements Table.
 func (t *NameTable) Append(dst []labels.Label, row uint32) []labels.Label {
-	return t.Names[row].Set.Append(dst)
+	return t.Name(row).Set.Append(dst)
 }
-
-// HAReplica implements Table.
-func (t *NameTable) HAReplica(row uint32) string { return t.HAReplicas[row] }
 
 // Batches divides refs, which are sorted by metric and then by ID, into one batch per metric.
 func (t *NameTable) Batches(refs []Ref, identity Identity) (batches []Batch) {
@@ -42,8 +40,8 @@ func (t *NameTable) Batches(refs []Ref, identity Identity) (batches []Batch) {
 		b := Batch{Table: t}
 		n := len(refs)
 		if !identity.IgnoreMetric {
-			b.Metric = t.Names[refs[0].Row].Metric
-			n = sort.Search(n, func(i int) bool { return t.Names[refs[i].Row].Metric > b.Metric })
+			b.Metric = t.Name(refs[0].Row).Metric
+			n = sort.Search(n, func(i int) bool { return t.Name(refs[i].Row).Metric > b.Metric })
 		}
 		b.Refs = refs[:n]
 		refs = refs[n:]
@@ -62,20 +60,27 @@ type List struct {
 
 // NewList returns those of the named series that are in the request's shard. Ref.Row is the index into names.
 func NewList(req Request, names []Name, loader Loader) (*List, error) {
-	l := &List{}
-	if len(names) == 0 {
-		return l, nil
+	run := Run{Order: NewIdentifier(req.Identity, "").Order(len(names), func(i int) Name { return names[i] })}
+	for position := range run.Order.InShards(&req) {
+		run.Selected = append(run.Selected, position)
 	}
-	table := &NameTable{Names: names, HAReplicas: make([]string, len(names)), Loader: loader}
-	refs := l.identify(req, table)
-	if len(l.Info.Metrics) > 1 && !req.IgnoreMetric {
-		slices.SortFunc(refs, func(a, b Ref) int {
-			return cmp.Or(strings.Compare(names[a.Row].Metric, names[b.Row].Metric), compareRefs(a, b))
-		})
-	} else {
-		sortByID(refs)
-	}
+	var c Combination
+	c.Combine([]Run{run}, req.Identity, 0)
+	return c.List(req, &NameTable{Names: orderedNames{run.Order, names}, Loader: loader})
+}
 
+// orderedNames implements Names for a single run.
+type orderedNames struct {
+	*Order
+	names []Name
+}
+
+func (o orderedNames) Name(row uint32) Name { return o.names[row] }
+
+// List returns the series as the selection of a request. It is valid until c changes.
+func (c *Combination) List(req Request, table *NameTable) (*List, error) {
+	l, refs := &List{}, c.Refs
+	c.describe(l)
 	l.Batches = table.Batches(refs, req.Identity)
 	l.Info.Series = len(refs)
 	l.Info.Rows = int64(len(refs)) * estimateSamples(req.Start, req.End)
@@ -89,83 +94,8 @@ func NewList(req Request, names []Name, loader Loader) (*List, error) {
 	if l.Info.Histograms, err = findHistograms(req, l.Batches); err != nil {
 		return nil, err
 	}
-	l.Info.Occupied, err = findOccupied(req.Probe, loader, refs)
+	l.Info.Occupied, err = findOccupied(req.Probe, table, refs)
 	return l, err
-}
-
-func compareRefs(a, b Ref) int {
-	if a.ID != b.ID {
-		return a.ID.Compare(b.ID)
-	}
-	return cmp.Compare(a.Row, b.Row)
-}
-
-// sortByID sorts refs as compareRefs does. Using that directly would take a tenth of an instant query's time, so it
-// first sorts plain integers: the high bits of each ID, followed by its index in refs.
-func sortByID(refs []Ref) {
-	indexMask := uint64(1)<<bits.Len(uint(len(refs))) - 1
-	prefix := func(r Ref) uint64 { return r.ID.Locality &^ indexMask }
-	keys := make([]uint64, len(refs))
-	for i, r := range refs {
-		keys[i] = prefix(r) | uint64(i)
-	}
-	slices.Sort(keys)
-
-	// The low bits of keys[i] now say which ref belongs at i. Move the refs in place, along each cycle of that
-	// permutation: for [2 0 1], set refs[0] aside, move 2 to 0 and 1 to 2, and put it at 1. A key that points to its own
-	// position is done.
-	for start := range refs {
-		displaced := refs[start]
-		at := start
-		for from := int(keys[at] & indexMask); from != start; from = int(keys[at] & indexMask) {
-			refs[at] = refs[from]
-			keys[at] = uint64(at)
-			at = from
-		}
-		refs[at] = displaced
-		keys[at] = uint64(at)
-	}
-
-	// Refs with the same high bits are still in their original order.
-	for run := range Runs(refs, prefix) {
-		slices.SortFunc(run, compareRefs)
-	}
-}
-
-// identify returns the series of table that are in the shard. It records their metrics, label names and HA replicas.
-func (l *List) identify(req Request, table *NameTable) []Ref {
-	identifier := NewIdentifier(req.Identity, "")
-	refs := make([]Ref, 0, len(table.Names))
-	metrics := map[string]bool{}
-	nameLists := map[unique.Handle[string]]bool{}
-	// Consecutive series usually have the same metric and label names, so comparing them saves most map writes.
-	var previous *identified
-	var previousMetric string
-	for row, name := range table.Names {
-		known := identifier.identify(name)
-		if !req.Shard.Contains(known.id) {
-			continue
-		}
-		refs = append(refs, Ref{ID: known.id, Row: uint32(row), hasNode: known.hasNode})
-		table.HAReplicas[row] = known.haReplica
-		if previous == nil || name.Metric != previousMetric {
-			metrics[name.Metric] = true
-		}
-		if previous == nil || known.names != previous.names {
-			nameLists[known.names] = true
-		}
-		l.Replicas = AddHAReplica(l.Replicas, known.haReplica)
-		previous = known
-		previousMetric = name.Metric
-	}
-
-	l.Info.Metrics = slices.Sorted(maps.Keys(metrics))
-	for list := range nameLists {
-		names := strings.Split(list.Value(), "\xff") // The last element is empty.
-		l.Info.Labels = append(l.Info.Labels, names[:len(names)-1]...)
-	}
-	l.Info.Labels = Union(l.Info.Labels)
-	return refs
 }
 
 // AddHAReplica adds a replica to a result of Selection.HAReplicas, which holds at most two distinct ones.

@@ -23,7 +23,6 @@ import (
 	"github.com/prometheus/prometheus/util/annotations"
 
 	"github.com/varvedb/varve/blocks/block"
-	"github.com/varvedb/varve/blocks/dedup"
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/replicas"
 	"github.com/varvedb/varve/blocks/versions"
@@ -236,12 +235,6 @@ type Loader interface {
 	// [mint, maxt] (Unix ms). replicas.Merge resolves conflicting values by vote, with each Chunk.Weight counting
 	// ingesters, so the chunks must not count one ingester twice for a sample.
 	AppendChunks(dst []replicas.Chunk, ref Ref, mint, maxt int64) ([]replicas.Chunk, error)
-}
-
-// Pacer is an optional interface for the Loader of a NameTable.
-type Pacer interface {
-	// Pace is dedup.Pacer.Pace for a series: it describes the evenly spaced samples at the end of the series.
-	Pace(ref Ref, mint, maxt int64) (_ dedup.Tail, known bool)
 }
 
 // IDRange is the range [From, To) of series IDs. A nil bound is unlimited.

@@ -14,6 +14,7 @@ import (
 	"github.com/oklog/ulid/v2"
 	"github.com/prometheus/prometheus/storage"
 	"github.com/prometheus/prometheus/tsdb"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
 
 	"github.com/varvedb/varve/pkg/disk"
 )
@@ -33,10 +34,13 @@ type localBlock struct {
 	sorted []storage.SeriesRef // Nil until a search for duplicates needs it.
 }
 
+// ChunkPool is where the readers of blocks get their chunks. A chunk that is no longer needed may be put back.
+var ChunkPool = chunkenc.NewPool()
+
 // OpenBlock opens the TSDB block in dir. Its files are mapped, so its readers must be used within disk.ReadMapped.
 func OpenBlock(log *slog.Logger, dir string) (b *tsdb.Block, err error) {
 	err = disk.ReadMapped(func() error {
-		b, err = tsdb.OpenBlock(log, dir, nil, nil)
+		b, err = tsdb.OpenBlock(log, dir, ChunkPool, nil)
 		return err
 	})
 	return b, err

@@ -237,7 +237,7 @@ func (c *checkpoint) addSeries(s *Series) chunkList {
 	// The pace tells HA deduplication how regularly the samples in the head are spaced, so the pace must forget the
 	// samples that a cut has moved to blocks.
 	if covered := c.head.covered; covered != nil {
-		s.pace.Forget(covered.maxTime)
+		s.pace.Trim(covered.maxTime)
 		s.forgetSums(covered.maxTime)
 	}
 	state := seriesState{pace: s.pace, stale: s.stale}

@@ -61,6 +61,20 @@ func (l chunkList) all(yield func(chunk) bool) {
 	}
 }
 
+// visit calls f for the wanted chunks that do not start before since, until it fails.
+func (l chunkList) visit(since int64, wants func(Range) bool, f func(chunk) error) error {
+	for len(l) > 0 {
+		var c chunk
+		if c, l = l.cut(); c.times.Min < since || !wants(c.times) {
+			continue
+		}
+		if err := f(c); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 // cut splits the first chunk from a list that is not empty.
 func (l chunkList) cut() (chunk, chunkList) {
 	encoding := chunkenc.Encoding(l[0])

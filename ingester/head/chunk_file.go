@@ -116,9 +116,13 @@ func (d pageData) all(yield func(uint64, chunkList) bool) {
 // chunksOf returns the chunks of the series with the given ID, or nil.
 func (d pageData) chunksOf(want uint64) chunkList {
 	for id := uint64(0); len(d) > 0; { // Without pageData.all, because this is an inner loop of queries.
-		delta, n := binary.Uvarint(d)
-		length, m := binary.Uvarint(d[n:])
-		d = d[n+m:]
+		delta, length := uint64(d[0]), uint64(d[1])
+		if delta|length < 0x80 {
+			d = d[2:]
+		} else {
+			delta, d = cutUvarint(d)
+			length, d = cutUvarint(d)
+		}
 		if id += delta; id == want {
 			return chunkList(d[:length])
 		}
@@ -136,28 +140,25 @@ func (f *chunkFile) pageFor(s *Series) (_ int, ok bool) {
 	return next - 1, next > 0
 }
 
-// readChunks returns the chunks of a series in a file, including any that have been cut.
-func (h *Head) readChunks(f *chunkFile, s *Series) (chunkList, error) {
+// content returns the mapped content of a page that has been verified.
+func (f *chunkFile) content(p page) pageData {
+	frame := f.data[p.offset:]
+	return pageData(frame[frameHeaderSize:frameSize(frame)])
+}
+
+// readChunks returns a copy of the chunks of a series in a file, including any that have been cut.
+func (h *Head) readChunks(f *chunkFile, s *Series) (list chunkList, _ error) {
 	i, ok := f.pageFor(s)
 	if !ok {
 		return nil, nil
 	}
-	if f.isDamaged(f.pages[i]) {
-		return nil, h.corruptPage(f, f.pages[i])
-	}
-	return h.copyChunks(f, f.pages[i], s)
-}
-
-// copyChunks returns a copy of the chunks that a verified page has of a series.
-func (h *Head) copyChunks(f *chunkFile, p page, s *Series) (list chunkList, _ error) {
-	err := disk.ReadMapped(func() error {
-		frame := f.data[p.offset:]
-		content := pageData(frame[frameHeaderSize:frameSize(frame)])
+	intact := guardRead(func() bool {
+		content, ok := f.readPage(f.pages[i])
 		list = slices.Clone(content.chunksOf(s.id))
-		return nil
+		return ok
 	})
-	if err != nil {
-		return nil, h.corruptPage(f, p)
+	if !intact {
+		return nil, h.corruptPage(f, f.pages[i])
 	}
 	return list, nil
 }

@@ -68,8 +68,9 @@ type metric struct {
 	name string
 	// series is sorted by ID. It is only appended to or replaced, so a copy of the slice can be read without a lock. It
 	// may still list series that have been removed.
-	series []*Series
-	size   MetricSize // Excludes the removed series.
+	series      []*Series
+	compactions uint64     // How often removed series have been dropped from the list.
+	size        MetricSize // Excludes the removed series.
 }
 
 // MetricSize describes the series of one metric. Labels that a series shares with other metrics count for each of them.
@@ -339,6 +340,7 @@ func (x *seriesIndex) compactColumn(m *metric) {
 	defer x.mu.Unlock()
 	kept = append(kept, m.series[len(old):]...) // Head.cutMu serializes removals, so the list can only have grown.
 	m.series = kept
+	m.compactions++
 }
 
 // column is a metric, and the series that it had at some moment.

@@ -33,6 +33,27 @@ func (v *View) Select(
 	return v.visit(ctx, v.head.index.matching(ctx, matchers), inShard, yield)
 }
 
+// Column lists all series of a metric, including some that may have been removed. It must not be modified.
+type Column struct {
+	Series []*Series
+	// Version is equal for two columns of one head if the longer begins with the series of the shorter.
+	Version ColumnVersion
+}
+
+// ColumnVersion is the type of Column.Version.
+type ColumnVersion struct{ metric, compactions uint64 }
+
+// Column returns the series that a metric has now. View.Check tells which of them a view has.
+func (h *Head) Column(name string) Column {
+	h.index.mu.RLock()
+	defer h.index.mu.RUnlock()
+	m := h.index.metrics[name]
+	if m == nil {
+		return Column{}
+	}
+	return Column{Series: m.series, Version: ColumnVersion{metric: m.id, compactions: m.compactions}}
+}
+
 // MatchingSeries yields the series in memory that satisfy all matchers. Unlike View.Select, it includes those whose
 // samples have all been cut into blocks. It stops early if ctx is done.
 func (h *Head) MatchingSeries(ctx context.Context, matchers []*labels.Matcher) iter.Seq[*Series] {
@@ -45,7 +66,7 @@ func (v *View) visit(ctx context.Context, candidates iter.Seq[*Series], wanted, 
 		if !wanted(s) {
 			continue
 		}
-		inRange, err := v.inRange(s)
+		_, inRange, err := v.Check(s)
 		if err != nil {
 			return err
 		}
@@ -130,7 +151,7 @@ type query struct {
 	index      *seriesIndex
 	allMetrics bool
 	columns    map[*metric][]*Series // The matching metrics, unless allMetrics is set.
-	filters    []*filter             // The matchers of other labels.
+	filters    Filter                // The matchers of other labels.
 	row        []*Series             // A buffer.
 }
 
@@ -147,15 +168,8 @@ const (
 // It walks either the columns of the matching metrics, as for GPU_TEMP{cluster="a"}, or the rows that the postings
 // suggest, as for GPU_TEMP{node="n1"}. Either way it checks all matchers, so the choice affects only speed.
 func (x *seriesIndex) matching(ctx context.Context, matchers []*labels.Matcher) iter.Seq[*Series] {
-	q := &query{ctx: ctx, index: x}
-	var onName []*labels.Matcher
-	for _, m := range matchers {
-		if m.Name == model.MetricNameLabel {
-			onName = append(onName, m)
-		} else {
-			q.filters = append(q.filters, newFilter(m))
-		}
-	}
+	onName, filters := NewFilter(matchers)
+	q := &query{ctx: ctx, index: x, filters: filters}
 	if len(onName) == 0 {
 		q.allMetrics = true
 		return q.byRow(q.candidateRows())
@@ -205,50 +219,6 @@ func (x *seriesIndex) candidateColumns(matchers []*labels.Matcher) []column {
 func satisfies(name source.Name, matchers []*labels.Matcher) bool {
 	for _, m := range matchers {
 		if !m.Matches(name.Get(m.Name)) {
-			return false
-		}
-	}
-	return true
-}
-
-// filter applies a matcher to many series. A label such as "status" has few values, so remembering the result for each
-// saves most runs of a regular expression.
-type filter struct {
-	matcher *labels.Matcher
-	results map[string]bool // Nil if remembering does not pay.
-}
-
-// maxRemembered is the number of values from which a label is taken to have too many.
-const maxRemembered = 256
-
-func newFilter(m *labels.Matcher) *filter {
-	isRegexp := m.Type == labels.MatchRegexp || m.Type == labels.MatchNotRegexp
-	if !isRegexp {
-		return &filter{matcher: m}
-	}
-	return &filter{matcher: m, results: map[string]bool{}}
-}
-
-func (f *filter) matches(value string) bool {
-	if f.results == nil {
-		return f.matcher.Matches(value)
-	}
-	result, isKnown := f.results[value]
-	if isKnown {
-		return result
-	}
-	result = f.matcher.Matches(value)
-	f.results[value] = result
-	if len(f.results) == maxRemembered {
-		f.results = nil
-	}
-	return result
-}
-
-// passes reports whether a series satisfies all filters.
-func (q *query) passes(name source.Name) bool {
-	for _, f := range q.filters {
-		if !f.matches(name.Get(f.matcher.Name)) {
 			return false
 		}
 	}
@@ -313,7 +283,7 @@ func (q *query) byColumn(yield func(*Series) bool) {
 			if i%256 == 0 && q.ctx.Err() != nil {
 				return
 			}
-			if len(q.filters) > 0 && !q.passes(s.Name()) {
+			if len(q.filters) > 0 && !q.filters.Passes(s.Name()) {
 				continue
 			}
 			if !yield(s) {
@@ -328,7 +298,7 @@ func (q *query) byRow(ids index.Postings) iter.Seq[*Series] {
 		for ids.Next() && q.ctx.Err() == nil {
 			set := q.index.setsByID.get(uint64(ids.At()))
 			// The set is nil if it has been removed from the index since the postings were read.
-			if set == nil || !q.passes(source.Name{Set: &set.LabelSet}) {
+			if set == nil || !q.filters.Passes(source.Name{Set: &set.LabelSet}) {
 				continue
 			}
 			q.loadRow(set)

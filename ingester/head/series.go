@@ -75,13 +75,6 @@ func (s *Series) IsInactive() bool {
 	return s.stale || s.idle
 }
 
-// Pace describes the newest samples that the series has in the head.
-func (s *Series) Pace() dedup.Tail {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return dedup.Tail{Pace: s.pace, Stale: s.stale}
-}
-
 // NumChunks returns the number of chunks in memory.
 func (s *Series) NumChunks() (n int) {
 	s.mu.Lock()

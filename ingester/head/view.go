@@ -7,8 +7,12 @@ import (
 	"sync/atomic"
 
 	"github.com/prometheus/prometheus/tsdb"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
 
+	"github.com/varvedb/varve/blocks/dedup"
 	"github.com/varvedb/varve/blocks/replicas"
+	"github.com/varvedb/varve/blocks/samples"
+	"github.com/varvedb/varve/pkg/disk"
 )
 
 // View reads a time range. It sees all samples that were committed before it was opened, and possibly later ones.
@@ -100,27 +104,58 @@ func (v *View) filesUpTo(filed uint32) []*chunkFile {
 // are in order and do not overlap, unless the series has had late samples.
 func (v *View) AppendChunks(dst []replicas.Chunk, s *Series, mint, maxt int64) ([]replicas.Chunk, error) {
 	times := Range{max(mint, v.times.Min), min(maxt, v.times.Max)}
-
-	// Read memory first. A chunk leaves memory only after its file has been pinned, so none is missed.
-	mem := s.readMemory(times)
-	dst, err := v.appendFromFiles(dst, v.filesUpTo(mem.filed), s, times)
-	if err != nil {
-		return nil, err
-	}
-	for c := range mem.closed.all {
-		if c.times.Overlaps(times) {
-			dst = append(dst, c.forMerging())
+	err := v.eachChunk(s, times, times.Overlaps, new([]byte), func(c chunk) error {
+		if c.encoding != encSteady { // Its decoder does not refer to the data.
+			c.data = bytes.Clone(c.data)
 		}
+		dst = append(dst, c.forMerging())
+		return nil
+	})
+	return dst, err
+}
+
+// Decode passes the same chunks as AppendChunks to q, which must want no samples outside [mint, maxt]. It may fail with
+// samples.ErrIrregular.
+func (v *View) Decode(q *samples.Sequence, s *Series, mint, maxt int64) error {
+	times := Range{max(mint, v.times.Min), min(maxt, v.times.Max)}
+	wants := func(r Range) bool { return q.Wants(r.Min, r.Max) }
+	return v.eachChunk(s, times, wants, q.Scratch(), func(c chunk) error {
+		switch c.encoding {
+		case chunkenc.EncXOR2:
+			return q.AddXOR2(c.data, c.times.Min, c.times.Max)
+		case encSteady:
+			steady := c.steady()
+			return q.AddRepeated(steady.minTime, int64(steady.step), int(steady.samples), steady.value)
+		default:
+			return samples.ErrIrregular
+		}
+	})
+}
+
+// eachChunk calls visit for the chunks of a series that are wanted, all of which overlap times. The data of a chunk is
+// valid only during the call. The open chunk is copied to scratch.
+func (v *View) eachChunk(s *Series, times Range, wants func(Range) bool, scratch *[]byte, visit func(chunk) error) error {
+	// Read memory first. A chunk leaves memory only after its file has been pinned, so none is missed.
+	mem := s.readMemory(times, scratch)
+	for _, f := range v.filesUpTo(mem.filed) {
+		if wants(f.times()) && f.overlaps(times) {
+			if err := v.eachInFile(f, s, wants, visit); err != nil {
+				return err
+			}
+		}
+	}
+	if err := mem.closed.visit(math.MinInt64, wants, visit); err != nil {
+		return err
 	}
 	if len(mem.late) > 0 {
-		for c := range encodeSamples(nil, mem.late, v.head.opts.ChunkRange).all {
-			dst = append(dst, c.forMerging())
+		if err := encodeSamples(nil, mem.late, v.head.opts.ChunkRange).visit(math.MinInt64, wants, visit); err != nil {
+			return err
 		}
 	}
-	if mem.open.data != nil {
-		dst = append(dst, mem.open.forMerging())
+	if mem.open.data != nil && wants(mem.open.times) {
+		return visit(mem.open)
 	}
-	return dst, nil
+	return nil
 }
 
 // seriesMemory is what a series had in memory at one moment.
@@ -132,88 +167,74 @@ type seriesMemory struct {
 }
 
 // readMemory copies what may change. It leaves out late samples and an open chunk that are not in the time range.
-func (s *Series) readMemory(times Range) seriesMemory {
+func (s *Series) readMemory(times Range, scratch *[]byte) seriesMemory {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	mem := seriesMemory{filed: s.filed, closed: s.buf.closed()}
 	if s.hasOpen() && s.openTimes().Overlaps(times) {
-		var scratch [maxSteadyBytes]byte
-		open := s.openChunk(&scratch)
-		mem.open = chunk{times: open.times, encoding: open.encoding, data: bytes.Clone(open.data)}
+		var steady [maxSteadyBytes]byte
+		open := s.openChunk(&steady)
+		*scratch = append((*scratch)[:0], open.data...)
+		mem.open = chunk{times: open.times, encoding: open.encoding, data: *scratch}
 	}
 	mem.late = s.late().within(times)
 	return mem
 }
 
-// appendFromFiles appends the chunks that the files have of a series in a time range.
-func (v *View) appendFromFiles(dst []replicas.Chunk, files []*chunkFile, s *Series, r Range) ([]replicas.Chunk, error) {
-	for _, f := range files {
-		if !f.overlaps(r) {
-			continue
-		}
-		list, err := v.readChunks(f, s)
-		if err != nil {
-			return nil, err
-		}
-		for c := range list.all {
-			if f.offers(c, r) {
-				dst = append(dst, c.forMerging())
-			}
-		}
-	}
-	return dst, nil
-}
-
-// readChunks is like Head.readChunks, but does not verify a page for each of its series, most of which a query reads.
-func (v *View) readChunks(f *chunkFile, s *Series) (chunkList, error) {
+// eachInFile is eachChunk for one file. It does not verify a page for each of its series, most of which a query reads.
+func (v *View) eachInFile(f *chunkFile, s *Series, wants func(Range) bool, visit func(chunk) error) (visitErr error) {
 	i, ok := f.pageFor(s)
 	if !ok {
-		return nil, nil
+		return nil
 	}
 	p := f.pages[i]
 	if f.verifiedBy[i].Load() != v.serial {
 		if f.isDamaged(p) {
-			return nil, v.head.corruptPage(f, p)
+			return v.head.corruptPage(f, p)
 		}
 		f.verifiedBy[i].Store(v.serial)
 	}
-	return v.head.copyChunks(f, p, s)
+	err := disk.ReadMapped(func() error {
+		visitErr = f.content(p).chunksOf(s.id).visit(f.spans[0].Min, wants, visit) // Earlier chunks have been cut.
+		return nil
+	})
+	if err != nil {
+		return v.head.corruptPage(f, p)
+	}
+	return visitErr
 }
 
-// inRange reports whether a series is still in the head, and has a chunk or a late sample in the time range.
-func (v *View) inRange(s *Series) (bool, error) {
+// Check reports whether a series is still in the head, and has a chunk or a late sample in the view's time range. It
+// also returns the pace of the series' newest samples.
+func (v *View) Check(s *Series) (pace dedup.Tail, inRange bool, _ error) {
 	s.mu.Lock()
-	times := Range{v.times.Min, min(v.times.Max, s.pace.Last)} // pace.Last is the series' newest timestamp.
+	pace = dedup.Tail{Pace: s.pace, Stale: s.stale}
+	times := Range{v.times.Min, min(v.times.Max, pace.Last)} // pace.Last is the series' newest timestamp.
+	mayBeInRange := !s.removed && !times.Empty()
 	// The pace usually spares reading a chunk file for a time range that has left memory.
-	found := s.pace.HasSampleIn(times.Min, times.Max) || s.inMemoryWithin(times)
+	inRange = mayBeInRange && (pace.HasSampleIn(times.Min, times.Max) || s.inMemoryWithin(times))
 	filed := s.filed
-	removed := s.removed
 	s.mu.Unlock()
-	if found {
-		return true, nil
-	}
-	if removed || times.Empty() {
-		return false, nil
+	if inRange || !mayBeInRange {
+		return pace, inRange, nil
 	}
 
+	found := func(chunk) error {
+		inRange = true
+		return nil
+	}
 	for _, f := range slices.Backward(v.filesUpTo(filed)) {
 		if !f.overlaps(times) {
 			continue
 		}
-		list, err := v.readChunks(f, s)
-		if err != nil {
-			return false, err
-		}
-		for c := range list.all {
-			if f.offers(c, times) {
-				return true, nil
-			}
+		if err := v.eachInFile(f, s, times.Overlaps, found); err != nil || inRange {
+			return pace, inRange, err
 		}
 	}
-	return false, nil
+	return pace, false, nil
 }
 
-// inMemoryWithin is like View.inRange, but ignores the files. The caller must hold s.mu.
+// inMemoryWithin is like View.Check, but ignores the files. The caller must hold s.mu.
 func (s *Series) inMemoryWithin(times Range) bool {
 	if s.hasOpen() && times.contains(s.pace.Last) { // Fast path: the open chunk ends with the newest sample.
 		return true

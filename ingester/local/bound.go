@@ -21,7 +21,8 @@ var errOutgrown = errors.New("the selection has outgrown its bound")
 
 func (s *selection) isBounded() bool { return s.req.Bound != nil && s.db.BoundBytes > 0 }
 
-// charge counts a selected series toward the bound, if there is one.
+// charge counts a series toward the bound, if there is one. A search of the head or of one block stops as soon as it has
+// outgrown the bound by itself.
 func (s *selection) charge(name source.Name) error {
 	if !s.isBounded() || s.quota != nil {
 		return nil
@@ -33,10 +34,29 @@ func (s *selection) charge(name source.Name) error {
 	return nil
 }
 
+// checkBound charges all selected series, each once however many parts it has.
+func (s *selection) checkBound() error {
+	var atMost int64
+	for _, l := range s.lists {
+		atMost += int64(l.order.Len())*source.QuotaSeriesBytes + l.order.LabelBytes()
+	}
+	if !s.isBounded() || atMost <= s.db.BoundBytes {
+		return nil
+	}
+	s.charged = 0
+	for _, ref := range s.Refs {
+		if err := s.charge(s.lists.Name(ref.Row)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 // newThinnedSelection returns an empty selection that takes only what fits the bound of req.
 func (db DB) newThinnedSelection(ctx context.Context, req source.Request) *selection {
 	s := db.newSelection(ctx, req)
 	s.quota = source.NewQuota(req.Bound.Subjects, db.BoundBytes)
+	s.admitted = map[source.NameKey]bool{}
 	return s
 }
 
@@ -49,6 +69,9 @@ func (s *selection) admit(name source.Name, isZero func() (bool, error)) (_ bool
 		}
 	}
 	isAdmitted := s.quota.Admit(name.Get, name.Set.Key().Len(), zero)
+	if isAdmitted {
+		s.admitted[s.identifier.NameKey(name)] = true
+	}
 	s.thinned = s.thinned || !isAdmitted
 	return isAdmitted, nil
 }
@@ -114,12 +137,10 @@ func (s *selection) isZeroInBlock(b *blockReader, metas []chunkMeta) (_ bool, er
 	return s.endsWithZero()
 }
 
-// admitFromBlock reports whether a thinned selection takes a block's piece of a series.
+// admitFromBlock reports whether a thinned selection takes a block's part of a series.
 func (s *selection) admitFromBlock(b *blockReader, e entry) (bool, error) {
-	if s.byName != nil {
-		if _, isSelected := s.byName[s.identifier.NameKey(e.name)]; isSelected {
-			return true, nil
-		}
+	if s.admitted[s.identifier.NameKey(e.name)] {
+		return true, nil
 	}
 	metas := clip(e.chunks, s.req.Bound.Start, s.req.Bound.End)
 	if len(metas) == 0 {

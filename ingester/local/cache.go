@@ -2,6 +2,7 @@ package local
 
 import (
 	"bytes"
+	"hash/maphash"
 	"runtime"
 	"sync"
 	"sync/atomic"
@@ -16,19 +17,25 @@ import (
 	"github.com/varvedb/varve/blocks/dedup"
 	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/ingester/head"
 	"github.com/varvedb/varve/pkg/series"
 )
 
 // Cache holds the decoded index entries of the series that queries have selected from blocks. Decoding an entry is
-// slow, because each label name and value is looked up in the block's symbol table. It is safe for concurrent use.
+// slow, because each label name and value is looked up in the block's symbol table. The cache also holds whole
+// columns; see column.go. It is safe for concurrent use.
 //
 // A full cache evicts at random. Dashboards cycle through their series, so evicting the least recently used would make
 // every lookup a miss as soon as they no longer fit.
 type Cache struct {
 	limit int64
+	// making has the locks under which columns are made, so that the panels of a dashboard make each one once.
+	making [64]sync.Mutex
 
 	mu      sync.RWMutex
 	indexes map[owner]cachedIndex
+	entries int64 // In all indexes.
+	columns map[columnKey]*column
 	sets    map[source.SetKey]*sharedSet
 	bytes   int64
 	hasher  encoding.Hasher
@@ -59,6 +66,36 @@ type cachedSeries struct {
 
 func (s *cachedSeries) size() int64 { return entryBytes + chunkMetaBytes*int64(len(s.chunks)) }
 
+// columnKey names a column of either a head or a block.
+type columnKey struct {
+	head             weak.Pointer[head.Head]
+	block            owner
+	metric, identity string // See source.Identifier.Key.
+}
+
+// column is immutable.
+type column struct {
+	order      *source.Order      // Nil if there are no series.
+	version    head.ColumnVersion // Of a head, which has the series itself.
+	series     []*cachedSeries    // Of a block. They come from Cache.acquire, and are in no cachedIndex.
+	isTooLarge bool               // Only that fact is cached.
+}
+
+func (c *column) len() int {
+	if c.order == nil {
+		return 0
+	}
+	return c.order.Len()
+}
+
+// size excludes the series, which Cache.acquire has counted.
+func (c *column) size() int64 {
+	if c.order == nil {
+		return columnBytes
+	}
+	return columnBytes + c.order.MemorySize()
+}
+
 // chunkMeta is a chunks.Meta without a pointer for the garbage collector to scan.
 type chunkMeta struct {
 	ref        uint64
@@ -73,11 +110,17 @@ func (c chunkMeta) meta() chunks.Meta {
 const (
 	entryBytes     = 144
 	chunkMetaBytes = 24
+	columnBytes    = 400
 )
 
 // NewCache returns a cache of about limit bytes.
 func NewCache(limit int64) *Cache {
-	return &Cache{limit: limit, indexes: map[owner]cachedIndex{}, sets: map[source.SetKey]*sharedSet{}}
+	return &Cache{
+		limit:   limit,
+		indexes: map[owner]cachedIndex{},
+		columns: map[columnKey]*column{},
+		sets:    map[source.SetKey]*sharedSet{},
+	}
 }
 
 // Size returns the approximate size of the cache's contents in bytes.
@@ -103,34 +146,115 @@ func (c *Cache) lookup(dst []entry, o owner, refs []storage.SeriesRef) []entry {
 
 // add caches and returns the entry of a series. It retains chunks, but not encoded. The block must be open.
 func (c *Cache) add(o owner, ref storage.SeriesRef, encoded series.LabelBytes, chunks []chunkMeta) entry {
-	metric, key := source.Split(encoded)
-	s := &cachedSeries{chunks: chunks}
-	s.name.Metric = unique.Make(metric).Value()
-
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.makeRoom()
+	index := c.indexOf(o)
+	e, ok := index[ref] // Another query may have decoded it meanwhile.
+	if !ok {
+		e = c.newEntry(encoded, chunks)
+		index[ref] = e
+		c.entries++
+	}
+	return e
+}
+
+// acquire is like add for a series of a column, and also returns the bytes that it has taken. It returns nil if there is
+// no room. The series must be passed to release, or be cached with its column.
+func (c *Cache) acquire(encoded series.LabelBytes, chunks []chunkMeta) (_ *cachedSeries, bytes int64) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if !c.makeRoom() {
+		return nil, 0
+	}
+	before := c.bytes
+	e := c.newEntry(encoded, chunks)
+	return e.cachedSeries, c.bytes - before
+}
+
+func (c *Cache) release(all []*cachedSeries) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, s := range all {
+		c.uncount(s)
+	}
+}
+
+// maxColumnBytes keeps one column from displacing all else.
+func (c *Cache) maxColumnBytes() int64 { return c.limit / 2 }
+
+// column returns the cached column if isUsable accepts it, which also gets nil for none. Otherwise it returns the result
+// of create, and caches that unless it is nil. A block must be open.
+func (c *Cache) column(key columnKey, isUsable func(*column) bool, create func() (*column, error)) (*column, error) {
+	cached := func() *column {
+		c.mu.RLock()
+		defer c.mu.RUnlock()
+		return c.columns[key]
+	}
+	if found := cached(); isUsable(found) {
+		return found, nil
+	}
+	making := &c.making[maphash.Comparable(columnSeed, key)%uint64(len(c.making))]
+	making.Lock()
+	defer making.Unlock()
+	if found := cached(); isUsable(found) {
+		return found, nil
+	}
+	created, err := create()
+	if created == nil {
+		return nil, err
+	}
+
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if key.block != (owner{}) {
+		c.indexOf(key.block)
+	}
+	c.evictColumn(key)
+	c.bytes += created.size()
+	c.makeRoom()
+	c.columns[key] = created
+	return created, nil
+}
+
+var columnSeed = maphash.MakeSeed()
+
+// The methods below require c.mu, except for remove.
+
+// indexOf returns the entries of a block, and sees to it that all of the block is removed with it.
+func (c *Cache) indexOf(o owner) cachedIndex {
 	if c.indexes[o] == nil {
 		c.indexes[o] = cachedIndex{}
 		runtime.AddCleanup(o.Value(), c.remove, o)
 	}
-	if e, ok := c.indexes[o][ref]; ok { // Another query has decoded it meanwhile.
-		return e
-	}
+	return c.indexes[o]
+}
+
+// newEntry returns a series whose memory counts until it is passed to uncount.
+func (c *Cache) newEntry(encoded series.LabelBytes, chunks []chunkMeta) entry {
+	metric, key := source.Split(encoded)
 	set := c.sets[key]
 	if set == nil {
 		set = c.addSet(encoded)
 	}
 	set.entries++
-	s.name.Set = set.LabelSet
-	added := entry{cachedSeries: s, shardKey: set.shardKey}
-	c.indexes[o][ref] = added
+	s := &cachedSeries{name: source.Name{Metric: unique.Make(metric).Value(), Set: set.LabelSet}, chunks: chunks}
 	c.bytes += s.size()
-	return added
+	return entry{cachedSeries: s, shardKey: set.shardKey}
+}
+
+// uncount undoes newEntry. Queries may go on using the series.
+func (c *Cache) uncount(s *cachedSeries) {
+	c.bytes -= s.size()
+	set := c.sets[s.name.Set.Key()]
+	set.entries--
+	if set.entries == 0 {
+		delete(c.sets, set.Key())
+		c.bytes -= int64(set.bytes)
+	}
 }
 
 // addSet caches the labels of a series other than its metric name, with the hash bits that select their query shard.
-// The caller must hold c.mu.
 func (c *Cache) addSet(encoded series.LabelBytes) *sharedSet {
 	set := &sharedSet{LabelSet: source.ParseName(bytes.Clone(encoded)).Set}
 	set.bytes = int32(source.LabelSetBytes + len(encoded))
@@ -141,36 +265,56 @@ func (c *Cache) addSet(encoded series.LabelBytes) *sharedSet {
 	return set
 }
 
-// makeRoom evicts a small part of each index while the cache is full. It relies on the random order of maps.
-func (c *Cache) makeRoom() {
+// makeRoom evicts at random while the cache is full, and reports whether that was enough. It relies on the random order
+// of maps. Columns save more, so they may displace single entries, but not the last of those.
+func (c *Cache) makeRoom() (ok bool) {
+	const entryShare = 8 // The inverse of the share of the cache that is left to entries.
 	for c.bytes > max(0, c.limit) {
-		for _, index := range c.indexes {
-			// Rounding down evicts at least one entry of each index that has any, so the outer loop ends.
-			keep := len(index) * 255 / 256
-			for ref := range index {
-				if len(index) == keep {
-					break
-				}
-				c.evict(index, ref)
+		switch {
+		case len(c.columns) > 0 && c.entries*entryBytes <= c.limit/entryShare:
+			for key := range c.columns {
+				c.evictColumn(key)
+				break
 			}
+		case c.entries > 0:
+			c.evictSomeEntries()
+		default:
+			return false
+		}
+	}
+	return true
+}
+
+// evictSomeEntries evicts a small part of each index, and at least one entry of each that has any.
+func (c *Cache) evictSomeEntries() {
+	for _, index := range c.indexes {
+		keep := len(index) * 255 / 256
+		for ref := range index {
+			if len(index) == keep {
+				break
+			}
+			c.evict(index, ref)
 		}
 	}
 }
 
-// evict removes an entry. Queries may go on using it.
 func (c *Cache) evict(index cachedIndex, ref storage.SeriesRef) {
-	e := index[ref]
+	c.uncount(index[ref].cachedSeries)
 	delete(index, ref)
-	c.bytes -= e.size()
-	set := c.sets[e.name.Set.Key()]
-	set.entries--
-	if set.entries == 0 {
-		delete(c.sets, set.Key())
-		c.bytes -= int64(set.bytes)
+	c.entries--
+}
+
+func (c *Cache) evictColumn(key columnKey) {
+	if evicted := c.columns[key]; evicted != nil {
+		for _, s := range evicted.series {
+			c.uncount(s)
+		}
+		c.bytes -= evicted.size()
+		delete(c.columns, key)
 	}
 }
 
-// remove drops the entries of a block. The runtime calls it once the block has been garbage collected; see add.
+// remove drops all that is cached of a block. The runtime calls it once the block has been garbage collected.
 func (c *Cache) remove(o owner) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -178,4 +322,9 @@ func (c *Cache) remove(o owner) {
 		c.evict(c.indexes[o], ref)
 	}
 	delete(c.indexes, o)
+	for key := range c.columns {
+		if key.block == o {
+			c.evictColumn(key)
+		}
+	}
 }

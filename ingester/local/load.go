@@ -1,39 +1,45 @@
 package local
 
 import (
+	"cmp"
 	"fmt"
-	"iter"
 	"math"
 	"slices"
 
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
+
 	"github.com/varvedb/varve/blocks/dedup"
 	"github.com/varvedb/varve/blocks/replicas"
+	"github.com/varvedb/varve/blocks/samples"
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/ingester/head"
 )
 
-// piecesOf yields the pieces of a series in the order of their blocks.
-// A piece holds the chunks that one block has for the series. The pieces form a linked list that ends at index 0.
-func (s *selection) piecesOf(ref source.Ref) iter.Seq[*piece] {
-	return func(yield func(*piece) bool) {
-		if s.chains == nil { // No block is open.
-			return
-		}
-		for i := s.chains[ref.Row].first; i != 0; i = s.pieces[i].next {
-			if !yield(&s.pieces[i]) {
-				return
-			}
-		}
-	}
+// parts holds the parts of a series.
+type parts struct {
+	inHead   *head.Series  // May be nil.
+	pace     *dedup.Tail   // Of inHead.
+	inBlocks []source.Part // In the order of the blocks.
 }
 
-// headSeriesOf returns nil if the series was not selected from the head.
-// It relies on find, which gives the head's series the first rows.
-func (s *selection) headSeriesOf(ref source.Ref) *headSeries {
-	if int(ref.Row) >= len(s.inHead) {
-		return nil
+func (s *selection) partsOf(ref source.Ref) parts {
+	all := s.Parts[ref.First:][:ref.N]
+	// The head has a series only once, and its runs come first.
+	first := all[0]
+	home := &s.homes[first.Run]
+	if home.block != nil {
+		return parts{inBlocks: all}
 	}
-	return &s.inHead[ref.Row]
+	return parts{inHead: s.lists[first.Run].inHead[s.indexOf(first)], pace: &home.paces[first.At], inBlocks: all[1:]}
+}
+
+func (s *selection) indexOf(p source.Part) uint32 {
+	run := &s.runs[p.Run]
+	return run.Order.IndexAt(run.Selected[p.At])
+}
+
+func (s *selection) inBlock(p source.Part) (*blockReader, *cachedSeries) {
+	return s.homes[p.Run].block, s.lists[p.Run].inBlock[s.indexOf(p)]
 }
 
 // AppendChunks implements source.Loader.
@@ -42,14 +48,15 @@ func (s *selection) AppendChunks(
 ) (_ []replicas.Chunk, err error) {
 	mint, maxt = max(mint, s.req.Start), min(maxt, s.req.End)
 	start := len(dst)
-	for p := range s.piecesOf(ref) {
-		metas := clip(p.series.chunks, mint, maxt)
-		if dst, err = s.appendBlockChunks(dst, p.block, metas); err != nil {
+	parts := s.partsOf(ref)
+	for _, p := range parts.inBlocks {
+		b, series := s.inBlock(p)
+		if dst, err = s.appendBlockChunks(dst, b, clip(series.chunks, mint, maxt)); err != nil {
 			return nil, err
 		}
 	}
-	if inHead := s.headSeriesOf(ref); inHead != nil {
-		if dst, err = s.view.AppendChunks(dst, inHead.Series, mint, maxt); err != nil {
+	if parts.inHead != nil {
+		if dst, err = s.view.AppendChunks(dst, parts.inHead, mint, maxt); err != nil {
 			return nil, err
 		}
 	}
@@ -85,32 +92,88 @@ func (s *selection) appendBlockChunks(
 	return dst, err
 }
 
-// Pace implements source.Pacer, which tells the deduplication of HA pairs how regularly the last samples of a series
-// are spaced. The pace is unknown if the time range exceeds the request, or is spread over several blocks, or over a
-// block and the head.
+// Extent implements source.Decoder.
+func (s *selection) Extent(ref source.Ref) (mint, maxt int64) {
+	mint, maxt = math.MaxInt64, math.MinInt64
+	parts := s.partsOf(ref)
+	if parts.inHead != nil {
+		mint, maxt = s.view.Times().Min, parts.pace.Last
+	}
+	for _, p := range parts.inBlocks {
+		times := s.homes[p.Run].block.times
+		mint, maxt = min(mint, times.Min), max(maxt, times.Max)
+	}
+	return mint, maxt
+}
+
+// Decode implements source.Decoder. It leaves out samples that are newer than the series was when it was selected.
+func (s *selection) Decode(dst *samples.Floats, ref source.Ref, mint, maxt int64, limit int) error {
+	mint, maxt = max(mint, s.req.Start), min(maxt, s.req.End)
+	q := samples.NewSequence(dst, mint, maxt, limit)
+	parts := s.partsOf(ref)
+	for _, p := range parts.inBlocks {
+		if times := s.homes[p.Run].block.times; q.Wants(times.Min, times.Max) {
+			b, series := s.inBlock(p)
+			if err := s.decodeBlockChunks(&q, b, series.chunks); err != nil {
+				return err
+			}
+		}
+	}
+	if parts.inHead == nil || !q.Wants(s.view.Times().Min, parts.pace.Last) {
+		return nil
+	}
+	return s.view.Decode(&q, parts.inHead, mint, min(maxt, parts.pace.Last))
+}
+
+// decodeBlockChunks passes q the chunks that it wants.
+func (s *selection) decodeBlockChunks(q *samples.Sequence, b *blockReader, metas []chunkMeta) error {
+	var decodeErr error // It says nothing about the block, whose checksums have matched.
+	err := s.db.readBlock(b, func() error {
+		for i := 0; i < len(metas) && decodeErr == nil; i++ {
+			c := metas[i]
+			if !q.Wants(c.mint, c.maxt) {
+				continue
+			}
+			chunk, _, err := b.chunks.ChunkOrIterable(c.meta())
+			if err != nil {
+				return fmt.Errorf("chunk %d: %w", c.ref, err)
+			}
+			decodeErr = samples.ErrIrregular
+			if chunk.Encoding() == chunkenc.EncXOR2 {
+				decodeErr = q.AddXOR2(chunk.Bytes(), c.mint, c.maxt)
+			}
+			_ = head.ChunkPool.Put(chunk) // It fails only for an encoding that it did not hand out.
+		}
+		return nil
+	})
+	return cmp.Or(err, decodeErr)
+}
+
+// Pace implements source.Decoder. The pace is unknown if the time range exceeds the request, or is spread over several
+// blocks, or over a block and the head.
 func (s *selection) Pace(ref source.Ref, mint, maxt int64) (_ dedup.Tail, known bool) {
 	if mint < s.req.Start || maxt > s.req.End {
 		return dedup.Tail{}, false
 	}
-	var inBlock *piece
-	for p := range s.piecesOf(ref) {
-		if len(clip(p.series.chunks, mint, maxt)) == 0 {
-			continue
-		}
-		if inBlock != nil {
-			return dedup.Tail{}, false
-		}
-		inBlock = p
-	}
-	inHead := s.headSeriesOf(ref)
+	parts := s.partsOf(ref)
 	// The head's oldest sample and the series' newest sample bound the series' samples in the head. A pace may extend
 	// beyond [mint, maxt]: dedup.Pacer only requires that it is measured on samples that include the samples in the range.
-	headOverlaps := inHead != nil && s.view.Times().Min <= maxt && inHead.pace.Last >= mint
+	headOverlaps := parts.inHead != nil && s.view.Times().Min <= maxt && parts.pace.Last >= mint
+	var only *source.Part
+	for i, p := range parts.inBlocks {
+		if !s.homes[p.Run].block.times.Overlaps(head.Range{Min: mint, Max: maxt}) {
+			continue
+		}
+		if only != nil || headOverlaps {
+			return dedup.Tail{}, false
+		}
+		only = &parts.inBlocks[i]
+	}
 	switch {
 	case headOverlaps:
-		return inHead.pace, inBlock == nil
-	case inBlock != nil:
-		return s.blockPace(inBlock)
+		return *parts.pace, true
+	case only != nil:
+		return s.blockPace(s.inBlock(*only))
 	default:
 		return dedup.Tail{Pace: dedup.EmptyPace()}, true
 	}
@@ -118,18 +181,20 @@ func (s *selection) Pace(ref source.Ref, mint, maxt int64) (_ dedup.Tail, known 
 
 // Checksum implements source.Checksummer. Only the head keeps checksums.
 func (s *selection) Checksum(ref source.Ref) (checksum uint64, known bool) {
-	if isInBlock := s.chains != nil && s.chains[ref.Row].first != 0; isInBlock {
+	parts := s.partsOf(ref)
+	if len(parts.inBlocks) > 0 {
 		return 0, false
 	}
-	return s.headSeriesOf(ref).Checksum(head.Range{Min: s.req.Start, Max: s.req.End})
+	return parts.inHead.Checksum(head.Range{Min: s.req.Start, Max: s.req.End})
 }
 
-// blockPace reads the chunks of a piece, unless an earlier query has measured them. AppendChunks reports any error.
-func (s *selection) blockPace(p *piece) (_ dedup.Tail, known bool) {
-	if pace := p.series.pace.Load(); pace != nil {
+// blockPace reads the chunks that a block has of a series, unless an earlier query has measured them. It leaves any
+// error to the reading of the samples.
+func (s *selection) blockPace(b *blockReader, series *cachedSeries) (_ dedup.Tail, known bool) {
+	if pace := series.pace.Load(); pace != nil {
 		return *pace, true
 	}
-	chunks, err := s.appendBlockChunks(nil, p.block, p.series.chunks)
+	chunks, err := s.appendBlockChunks(nil, b, series.chunks)
 	if err != nil {
 		return dedup.Tail{}, false
 	}
@@ -137,6 +202,6 @@ func (s *selection) blockPace(p *piece) (_ dedup.Tail, known bool) {
 	if err != nil {
 		return dedup.Tail{}, false
 	}
-	p.series.pace.Store(&pace)
+	series.pace.Store(new(pace))
 	return pace, true
 }

@@ -225,7 +225,7 @@ func TestIndexEntriesAreDecodedOnce(t *testing.T) {
 		sel := src.newSelection(t.Context(), req)
 		defer sel.close()
 		require.NoError(t, sel.find(t.Context()))
-		require.NotEmpty(t, sel.names)
+		require.NotEmpty(t, sel.Refs)
 		// Only selection.decode allocates this buffer.
 		return sel.encoded != nil
 	}
@@ -246,9 +246,9 @@ func TestFullCacheKeepsMostEntries(t *testing.T) {
 			req := scantest.Request("", 0, 4*hour-1, labels.MustNewMatcher(labels.MatchEqual, "UUID", fmt.Sprint(gpu)))
 			sel := db.source(cache).newSelection(t.Context(), req)
 			require.NoError(t, sel.find(t.Context()))
-			// pieces[0] is an unused sentinel.
-			for _, p := range sel.pieces[1:] {
-				seen[p.series] = true // An entry that is decoded again has another address.
+			for _, p := range sel.Parts {
+				_, series := sel.inBlock(p)
+				seen[series] = true // An entry that is decoded again has another address.
 			}
 			sel.close()
 		}
@@ -316,7 +316,7 @@ func TestLabelRequestsDecodeFewSeries(t *testing.T) {
 	require.Equal(t, 11, src.Cache.numEntries(), "one series beyond the limit reveals the truncation")
 }
 
-// A pace describes the steadily scraped samples at the end of a series, those in (Last-Span, Last]; see dedup.Pace.
+// A pace describes the steadily scraped samples at the end of a series, those in [Since, Last]; see dedup.Pace.
 func TestPace(t *testing.T) {
 	db := openEmptyDB(t)
 	src := db.source(NewCache(1 << 20))
@@ -337,12 +337,11 @@ func TestPace(t *testing.T) {
 	)
 	// step returns the interval at which the series is known to have been scraped in [from, to).
 	step := func(sel *selection, from, to int64) int64 {
-		// The zero Ref is the selection's only series.
-		pace, known := sel.Pace(source.Ref{}, from, to-1)
+		pace, known := sel.Pace(sel.Refs[0], from, to-1)
 		switch {
 		case known && pace.Last < from:
 			return empty
-		case !known || pace.Last-int64(pace.Span) >= from:
+		case !known || pace.Since() > from:
 			return unknown
 		}
 		require.Equal(t, pace.Shortest, pace.Longest)
@@ -424,7 +423,8 @@ func TestInstantAtBlockBoundary(t *testing.T) {
 		{"pod ends in the hour after that", endsAt(boundary + 70*minute), endsAt(boundary + 70*minute), true},
 		{"second replica loses the target", steady, endsAt(boundary + 40*minute), true},
 		{"second replica lags", steady, scraper{staleAt: never, until: boundary + 40*minute}, true},
-		{"pod ends right after the boundary", endsAt(boundary + 5*minute), endsAt(boundary + 5*minute), false},
+		{"pod ends soon after the boundary", endsAt(boundary + 5*minute), endsAt(boundary + 5*minute), true},
+		{"one replica ends a scrape earlier", endsAt(boundary + 4*minute), endsAt(boundary + 5*minute), false},
 		{"first replica loses the target", endsAt(boundary + 40*minute), steady, false},
 		{"first replica fails once", scraper{staleAt: boundary + 40*minute, until: now}, steady, false},
 	} {
@@ -451,13 +451,14 @@ func TestInstantAtBlockBoundary(t *testing.T) {
 				sel := db.source(NewCache(1<<20)).newSelection(t.Context(), scantest.Request("", first, last))
 				defer sel.close()
 				require.NoError(t, sel.find(t.Context()))
-				require.Len(t, sel.names, 2)
+				require.Len(t, sel.Refs, 2)
 
 				var plainChunks, pacedChunks int
 				plain := dedup.Series{MinTime: boundary - 5*minute, MaxTime: boundary, Now: now}
 				paced := plain
-				for row, name := range sel.names {
-					r := storedReplica{sel: sel, ref: source.Ref{Row: uint32(row)}, chunks: &plainChunks}
+				for _, ref := range sel.Refs {
+					name := sel.lists.Name(ref.Row)
+					r := storedReplica{sel: sel, ref: ref, chunks: &plainChunks}
 					plain.Replicas = append(plain.Replicas, dedup.Replica{ID: name.Get("replica"), Samples: r})
 					r.chunks = &pacedChunks
 					paced.Replicas = append(paced.Replicas, dedup.Replica{ID: name.Get("replica"), Samples: pacedReplica{r}})

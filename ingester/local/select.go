@@ -3,21 +3,15 @@ package local
 import (
 	"cmp"
 	"context"
-	"fmt"
-	"math"
-	"math/bits"
+	"errors"
 	"slices"
 	"sync"
 
 	"github.com/prometheus/prometheus/model/labels"
-	"github.com/prometheus/prometheus/storage"
-	"github.com/prometheus/prometheus/tsdb"
 	"github.com/prometheus/prometheus/tsdb/chunkenc"
 	"github.com/prometheus/prometheus/tsdb/chunks"
-	"github.com/prometheus/prometheus/tsdb/index"
 
 	"github.com/varvedb/varve/blocks/dedup"
-	"github.com/varvedb/varve/blocks/encoding"
 	"github.com/varvedb/varve/blocks/replicas"
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/ingester/head"
@@ -26,37 +20,37 @@ import (
 )
 
 // selection collects the series of one request from the head and the blocks. It implements source.Loader,
-// source.Pacer and source.Checksummer.
+// source.Decoder and source.Checksummer.
 //
-// Each selected series has a row, which is its index in names. What one block has of a series is a piece. The pieces of
-// all series share one slice, in which the pieces of each series are linked into a chain.
+// The head and each block contribute sorted lists of series, from which the request selects. A list is made for the
+// request from the index, or else is a cached column with all series of a metric; see column.go. Merging the lists joins
+// the parts of each series, and leaves the series in the order of a stream.
 type selection struct {
-	db       DB
-	req      source.Request
-	budget   *budget.Budget
-	reserved int64 // Bytes.
+	db         DB
+	req        source.Request
+	identifier *source.Identifier
+	budget     *budget.Budget
+	reserved   int64 // Bytes.
 
 	view   *head.View
 	blocks []*blockReader  // In time order.
 	served series.BlockSet // All local blocks, apart from skipped ones.
 
-	// These are indexed by row. The series from the head come first.
-	names  []source.Name
-	inHead []headSeries
-	chains []chain // Nil if no block is open.
+	// These are indexed by source.Part.Run. The head comes first, and then the blocks in order.
+	lists lists
+	runs  []source.Run
+	homes []home
 
-	// byName holds the row of each series, and identifier makes its keys. Both are nil if all series come from one place.
-	byName     map[source.NameKey]int32
-	identifier *source.Identifier
-
-	pieces    []piece // The first is unused, so that index 0 can end a chain.
-	limit     int     // The maximum number of series, or 0 for no limit.
+	*buffers
+	columns   []columnSelector // Nil unless the request selects from columns.
+	limit     int              // The maximum number of series, or 0 for no limit.
 	truncated bool
 
 	// See bound.go.
-	charged int64
-	quota   *source.Quota // Nil unless the scan is thinned.
-	thinned bool          // Series have been left out.
+	charged  int64
+	quota    *source.Quota           // Nil unless the scan is thinned.
+	admitted map[source.NameKey]bool // By the quota.
+	thinned  bool                    // Series have been left out.
 
 	// Buffers for endsWithZero.
 	chunks   []replicas.Chunk
@@ -72,30 +66,68 @@ type selection struct {
 	encoded []byte
 }
 
-type headSeries struct {
-	*head.Series
-	// pace describes the evenly spaced samples at the end of the series, for HA deduplication. It is saved before the
-	// blocks are listed, because a later cut changes Series.Pace, but not the view.
-	pace dedup.Tail
+// list holds series of the head or of one block, by their index in order. It is immutable.
+type list struct {
+	order    *source.Order
+	inHead   []*head.Series
+	inBlock  []*cachedSeries
+	firstRow uint32 // See source.Run.
 }
 
-// chain holds the indexes of the first and the last piece of a series, or zeros.
-type chain struct{ first, last int32 }
-
-// piece holds the chunks that one block has for a series.
-type piece struct {
-	block  *blockReader
-	series *cachedSeries
-	next   int32 // The series' next piece, or 0.
+func (l *list) name(index uint32) source.Name {
+	if l.inHead != nil {
+		return l.inHead[index].Name()
+	}
+	return l.inBlock[index].name
 }
+
+// lists implements source.Names.
+type lists []list
+
+func (all lists) at(row uint32) (_ *list, index uint32) {
+	i := 0
+	for i+1 < len(all) && all[i+1].firstRow <= row {
+		i++
+	}
+	return &all[i], row - all[i].firstRow
+}
+
+func (all lists) Name(row uint32) source.Name {
+	l, index := all.at(row)
+	return l.name(index)
+}
+
+func (all lists) HAReplica(row uint32) string {
+	l, index := all.at(row)
+	return l.order.HAReplica(index)
+}
+
+// home is where the samples of a run are.
+type home struct {
+	block *blockReader // Nil for the head.
+	// paces describes the head's series, by source.Part.At. They are saved before the blocks are listed, because a later
+	// cut changes the pace of a series, but not the view.
+	paces []dedup.Tail
+}
+
+// buffers holds what a selection has for each series. It is reused, because with little room above a large head, the
+// garbage of a few queries makes the collector mark all of it.
+type buffers struct {
+	source.Combination
+	selected []uint32     // Backs source.Run.Selected.
+	paces    []dedup.Tail // Backs home.paces.
+}
+
+var allBuffers = sync.Pool{New: func() any { return new(buffers) }}
 
 // batchSize is the number of series between checks of the budget and for cancellation.
 const batchSize = 1024
 
 // newSelection returns an empty selection, which the caller must close.
 func (db DB) newSelection(ctx context.Context, req source.Request) *selection {
-	s := &selection{db: db, req: req, budget: budget.FromContext(ctx)}
-	s.inHead = *headSeriesBuffers.Get().(*[]headSeries)
+	s := &selection{db: db, req: req, identifier: source.NewIdentifier(req.Identity, ""), budget: budget.FromContext(ctx)}
+	s.buffers = allBuffers.Get().(*buffers)
+	s.selected, s.paces = s.selected[:0], s.paces[:0]
 	s.view = db.Head.View(head.Range{Min: req.Start, Max: req.End})
 	return s
 }
@@ -105,9 +137,8 @@ func (s *selection) close() {
 		b.close()
 	}
 	s.view.Close()
-	clear(s.inHead)
-	headSeriesBuffers.Put(new(s.inHead[:0]))
-	s.inHead = nil
+	allBuffers.Put(s.buffers)
+	s.buffers, s.runs, s.homes = nil, nil, nil
 	s.budget.Release(s.reserved)
 }
 
@@ -120,37 +151,54 @@ func (s *selection) find(ctx context.Context) error {
 	if err := s.openBlocks(ctx); err != nil {
 		return err
 	}
-	return s.findInBlocks(ctx)
+	if err := s.findInBlocks(ctx); err != nil {
+		return err
+	}
+	return s.checkBound()
 }
 
-var headSeriesBuffers = sync.Pool{New: func() any { return new([]headSeries) }}
+// errMany ends a search of the head's index that has found a large share of its columns.
+var errMany = errors.New("the request selects many series")
 
 func (s *selection) findInHead(ctx context.Context) error {
-	var overBudget error
+	columns, many := s.candidateColumns()
+	found, err := s.searchHead(ctx, many)
+	if errors.Is(err, errMany) {
+		s.columns = columns
+		return s.addHeadColumns(ctx)
+	}
+	if err != nil {
+		return err
+	}
+	return s.addList(ctx, s.sorted(list{inHead: found}), nil, nil)
+}
+
+// searchHead returns the selected series of the head. It fails with errMany instead of returning that many.
+func (s *selection) searchHead(ctx context.Context, many int) (found []*head.Series, _ error) {
+	if many == 0 {
+		return nil, errMany
+	}
+	var stop error
 	add := func(series *head.Series) bool {
-		if s.limit > 0 && len(s.inHead) == s.limit {
+		if s.limit > 0 && len(found) == s.limit {
 			s.truncated = true
 			return false
 		}
-		s.inHead = append(s.inHead, headSeries{Series: series, pace: series.Pace()})
-		overBudget = s.charge(series.Name())
-		if len(s.inHead)%batchSize == 0 && overBudget == nil {
-			overBudget = s.reserve(batchSize * headSeriesBytes)
+		found = append(found, series)
+		stop = s.charge(series.Name())
+		switch {
+		case stop != nil:
+		case len(found) == many:
+			stop = errMany
+		case len(found)%batchSize == 0:
+			stop = s.reserve(batchSize * headSeriesBytes)
 		}
-		return overBudget == nil
+		return stop == nil
 	}
-	if err := cmp.Or(s.selectInHead(ctx, add), overBudget); err != nil {
-		return err
+	if err := cmp.Or(s.selectInHead(ctx, add), stop); err != nil {
+		return nil, err
 	}
-	inLastBatch := len(s.inHead) % batchSize
-	if err := s.reserve(inLastBatch * headSeriesBytes); err != nil {
-		return err
-	}
-	s.names = make([]source.Name, len(s.inHead))
-	for row, series := range s.inHead {
-		s.names[row] = series.Name()
-	}
-	return nil
+	return found, s.reserve(len(found) % batchSize * headSeriesBytes)
 }
 
 // selectInHead calls add for the selected series of the head, until it returns false.
@@ -172,47 +220,87 @@ func (s *selection) selectInHead(ctx context.Context, add func(*head.Series) boo
 	return nil
 }
 
+// findInBlocks adds the series of the open blocks, and then joins the parts of all series.
 func (s *selection) findInBlocks(ctx context.Context) error {
-	if len(s.blocks) == 0 {
-		return nil
-	}
-	s.pieces = make([]piece, 1)
-	s.chains = make([]chain, len(s.names))
-	if len(s.names) > 0 || len(s.blocks) > 1 {
-		s.byName = make(map[source.NameKey]int32, len(s.names))
-		s.identifier = source.NewIdentifier(s.req.Identity, "")
-		defer func() { s.byName, s.identifier = nil, nil }()
-	}
-	for row, name := range s.names {
-		s.byName[s.identifier.NameKey(name)] = int32(row)
-	}
 	for _, b := range s.blocks {
-		for _, matchers := range s.req.Selectors {
-			if s.truncated {
-				return nil
-			}
-			err := s.db.readBlock(b, func() error {
-				found, err := findCandidates(ctx, b.index, matchers)
-				if err != nil {
-					return err
-				}
-				if found.postings, err = s.thinCandidates(ctx, b, found.postings); err != nil {
-					return err
-				}
-				return s.addCandidates(ctx, b, found)
-			})
-			if err != nil {
-				return err
-			}
+		if s.truncated {
+			break
+		}
+		if err := s.db.readBlock(b, func() error { return s.findInBlock(ctx, b) }); err != nil {
+			return err
 		}
 	}
+	s.Combine(s.runs, s.req.Identity, s.limit)
 	return nil
 }
 
-// The approximate memory that a query holds for each series of the head or of a block, apart from its chunks.
+func (s *selection) findInBlock(ctx context.Context, b *blockReader) error {
+	if isAdded, err := s.addBlockColumns(ctx, b); isAdded || err != nil {
+		return err
+	}
+	found, err := s.searchBlock(ctx, b)
+	if err != nil {
+		return err
+	}
+	return s.addList(ctx, s.sorted(list{inBlock: found}), b, nil)
+}
+
+// sorted sets the order of a list.
+func (s *selection) sorted(l list) list {
+	if n := len(l.inHead) + len(l.inBlock); n > 0 {
+		l.order = s.identifier.Order(n, func(index int) source.Name { return l.name(uint32(index)) })
+	}
+	return l
+}
+
+// addList adds those series of a list that are in the request's shards and time range. b is nil for the head. Unless
+// column is nil, the series must also match that.
+func (s *selection) addList(ctx context.Context, l list, b *blockReader, column *columnSelector) error {
+	if l.order == nil {
+		return nil
+	}
+	selected, paces := slices.Grow(s.selected, l.order.Len()), slices.Grow(s.paces, len(l.inHead))
+	isWholeBlock := b != nil && s.req.Start <= b.times.Min && b.times.Max <= s.req.End
+	for position, index := range l.order.InShards(&s.req) {
+		if position%batchSize == 0 && ctx.Err() != nil {
+			return ctx.Err()
+		}
+		if column != nil && !column.matchesAll && !column.matches(l.name(index)) {
+			continue
+		}
+		if b == nil {
+			pace, inRange, err := s.view.Check(l.inHead[index])
+			if err != nil {
+				return err
+			}
+			if !inRange {
+				continue
+			}
+			paces = append(paces, pace)
+		} else if !isWholeBlock && len(clip(l.inBlock[index].chunks, s.req.Start, s.req.End)) == 0 {
+			continue
+		}
+		selected = append(selected, position)
+	}
+
+	if n := len(s.lists); n > 0 {
+		l.firstRow = s.lists[n-1].firstRow + uint32(s.lists[n-1].order.Len())
+	}
+	run := source.Run{Order: l.order, Selected: selected[len(s.selected):], FirstRow: l.firstRow}
+	s.lists, s.runs = append(s.lists, l), append(s.runs, run)
+	s.homes = append(s.homes, home{block: b, paces: paces[len(s.paces):]})
+	s.selected, s.paces = selected, paces
+	if column == nil { // The search has reserved the memory.
+		return nil
+	}
+	return s.reserve(len(run.Selected) * columnSeriesBytes)
+}
+
+// The approximate memory that a query holds for each series of the head, a block or a column, apart from its chunks.
 const (
-	headSeriesBytes  = 192
-	blockSeriesBytes = 384
+	headSeriesBytes   = 192
+	blockSeriesBytes  = 384
+	columnSeriesBytes = 96
 	// usualLabelBytes is the text up to which a series of a block is assumed to share its labels with other metrics.
 	usualLabelBytes = 512
 )
@@ -225,244 +313,12 @@ func (s *selection) reserve(bytes int) error {
 	return nil
 }
 
-// grow makes room for n more pieces, most of which are expected to belong to series that are already selected.
-func (s *selection) grow(n int) {
-	s.pieces = slices.Grow(s.pieces, n)
-	newRows := max(0, n-len(s.names))
-	s.names = slices.Grow(s.names, newRows)
-	s.chains = slices.Grow(s.chains, newRows)
-}
-
 // values returns the sorted values of a label.
 func (s *selection) values(label string) (values []string) {
-	for _, name := range s.names {
-		if value := name.Get(label); value != "" {
+	for _, ref := range s.Refs {
+		if value := s.lists.Name(ref.Row).Get(label); value != "" {
 			values = append(values, value)
 		}
 	}
 	return source.Union(values)
-}
-
-// candidates lists series of a block, of which those that satisfy filters are selected.
-type candidates struct {
-	postings index.Postings
-	filters  []*labels.Matcher
-}
-
-// maxFiltered is the number of series up to which checking their labels is preferred to scanning the index. It covers
-// an HA pair's series of one node.
-const maxFiltered = 4096
-
-// findCandidates looks up matchers in an index. For a matcher such as pod!="" or pod=~"a.*", the index visits every
-// value of the label, however few series the other matchers leave. Such matchers become filters instead.
-func findCandidates(ctx context.Context, r tsdb.IndexReader, matchers []*labels.Matcher) (c candidates, err error) {
-	var lookups []*labels.Matcher
-	for _, m := range matchers {
-		listsValues := m.Type == labels.MatchEqual || (m.Type == labels.MatchRegexp && len(m.SetMatches()) > 0)
-		if listsValues && !m.Matches("") {
-			lookups = append(lookups, m)
-		} else {
-			c.filters = append(c.filters, m)
-		}
-	}
-	if len(lookups) > 0 && len(c.filters) > 0 {
-		if c.postings, err = tsdb.PostingsForMatchers(ctx, r, lookups...); err != nil {
-			return c, err
-		}
-		refs := take(nil, c.postings, maxFiltered+1)
-		if len(refs) <= maxFiltered && c.postings.Err() == nil {
-			return candidates{postings: index.NewListPostings(refs), filters: c.filters}, nil
-		}
-	}
-	postings, err := matchingPostings(ctx, r, matchers)
-	return candidates{postings: postings}, err
-}
-
-func matchingPostings(ctx context.Context, r tsdb.IndexReader, matchers []*labels.Matcher) (index.Postings, error) {
-	if len(matchers) == 0 { // TSDB would select nothing.
-		name, value := index.AllPostingsKey()
-		return r.Postings(ctx, name, value)
-	}
-	return tsdb.PostingsForMatchers(ctx, r, slices.Clone(matchers)...) // TSDB reorders the matchers.
-}
-
-func matchingRefs(ctx context.Context, r tsdb.IndexReader, matchers []*labels.Matcher) ([]storage.SeriesRef, error) {
-	postings, err := matchingPostings(ctx, r, matchers)
-	if err != nil {
-		return nil, err
-	}
-	return index.ExpandPostings(postings)
-}
-
-// take appends series until refs has n series. If refs ends up with fewer, the postings have ended or failed.
-func take(refs []storage.SeriesRef, p index.Postings, n int) []storage.SeriesRef {
-	for len(refs) < n && p.Next() {
-		refs = append(refs, p.At())
-	}
-	return refs
-}
-
-var refBuffers = sync.Pool{New: func() any { return new([]storage.SeriesRef) }}
-
-// addCandidates adds the selected series of a block, except those without chunks in the time range.
-func (s *selection) addCandidates(ctx context.Context, b *blockReader, c candidates) error {
-	// Without a limit, take all postings at once: knowing their number saves growing the selection repeatedly.
-	n := math.MaxInt
-	if s.limit > 0 {
-		n = batchSize
-	}
-	buf := refBuffers.Get().(*[]storage.SeriesRef)
-	defer refBuffers.Put(buf)
-	for {
-		refs := take((*buf)[:0], c.postings, n)
-		*buf = refs
-		if err := s.addRefs(ctx, b, refs, c.filters); err != nil || s.truncated {
-			return err
-		}
-		if len(refs) < n {
-			return c.postings.Err()
-		}
-	}
-}
-
-func (s *selection) addRefs(
-	ctx context.Context, b *blockReader, refs []storage.SeriesRef, filters []*labels.Matcher,
-) error {
-	// shardKeys has a bit for each of the MaxShards keys, so the share of set bits estimates the share of selected
-	// series.
-	shardKeys := s.req.ShardKeys()
-	numWanted := len(source.Truncate(refs, s.limit))
-	expectedInShards := numWanted * bits.OnesCount64(shardKeys) / encoding.MaxShards
-	s.grow(expectedInShards)
-
-	entries := make([]entry, 0, min(len(refs), batchSize))
-	for batch := range slices.Chunk(refs, batchSize) {
-		if s.truncated || ctx.Err() != nil {
-			return ctx.Err()
-		}
-		before := len(s.pieces)
-		entries = s.db.Cache.lookup(entries[:0], b.owner, batch)
-		for i := 0; i < len(batch) && !s.truncated; i++ {
-			err := s.addCandidate(b, batch[i], entries[i], shardKeys, filters)
-			if err != nil {
-				return fmt.Errorf("get series %d: %w", batch[i], err)
-			}
-		}
-		bytes := 0
-		for _, p := range s.pieces[before:] { // They keep their labels in memory, even if the cache evicts them.
-			bytes += blockSeriesBytes + max(0, p.series.name.Set.Key().Len()-usualLabelBytes)
-		}
-		if err := s.reserve(bytes); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// addCandidate adds a series if it is selected. e is what the cache has.
-func (s *selection) addCandidate(
-	b *blockReader, ref storage.SeriesRef, e entry, shardKeys uint64, filters []*labels.Matcher,
-) (err error) {
-	if e.cachedSeries == nil {
-		e, err = s.decode(b, ref)
-		if err != nil {
-			return err
-		}
-		if e.cachedSeries == nil { // The series has no chunks.
-			return nil
-		}
-	}
-	rejects := func(m *labels.Matcher) bool { return !m.Matches(e.name.Get(m.Name)) }
-	inShard := shardKeys&(1<<e.shardKey) != 0
-	if !inShard || slices.ContainsFunc(filters, rejects) {
-		return nil
-	}
-	if len(clip(e.chunks, s.req.Start, s.req.End)) == 0 {
-		return nil
-	}
-	if s.quota != nil {
-		if isAdmitted, err := s.admitFromBlock(b, e); !isAdmitted {
-			return err
-		}
-	}
-	known := len(s.names)
-	s.add(e.name, piece{block: b, series: e.cachedSeries})
-	if len(s.names) > known {
-		return s.charge(e.name)
-	}
-	return nil
-}
-
-// decode reads the entry of a series from the index and caches it. The result is zero if the block has no chunks to
-// offer.
-func (s *selection) decode(b *blockReader, ref storage.SeriesRef) (entry, error) {
-	metas, err := s.readChunkMetas(b, ref)
-	if err != nil || len(metas) == 0 {
-		return entry{}, err
-	}
-	if s.symbols == nil || s.text > textPerSymbolTable {
-		s.symbols, s.text = labels.NewSymbolTable(), 0
-	}
-	// A block has given the builder its own symbol table, which would retain the labels until the block is deleted.
-	s.builder.SetSymbolTable(s.symbols)
-	s.encoded = series.AppendLabels(s.encoded[:0], s.builder.Labels())
-	s.text += len(s.encoded)
-	return s.db.Cache.add(b.owner, ref, s.encoded, slices.Clone(metas)), nil
-}
-
-// textPerSymbolTable bounds the labels that a selection holds on to by decoding them. A table keeps all its strings.
-const textPerSymbolTable = 1 << 20
-
-// readChunkMetas returns the chunks of a series, which are valid until the next call. Its labels are in s.builder.
-func (s *selection) readChunkMetas(b *blockReader, ref storage.SeriesRef) ([]chunkMeta, error) {
-	if err := b.index.Series(ref, &s.builder, &s.metas); err != nil {
-		return nil, err
-	}
-	s.compact = s.compact[:0]
-	for _, m := range s.metas {
-		s.compact = append(s.compact, chunkMeta{ref: uint64(m.Ref), mint: m.MinTime, maxt: m.MaxTime})
-	}
-	return s.compact, nil
-}
-
-// clip returns those of the time-ordered chunks that overlap [mint, maxt].
-func clip(metas []chunkMeta, mint, maxt int64) []chunkMeta {
-	for len(metas) > 0 && metas[0].maxt < mint {
-		metas = metas[1:]
-	}
-	for len(metas) > 0 && metas[len(metas)-1].mint > maxt {
-		metas = metas[:len(metas)-1]
-	}
-	return metas
-}
-
-// add appends a piece to the chain of its series.
-func (s *selection) add(name source.Name, added piece) {
-	var key source.NameKey
-	if s.byName != nil {
-		key = s.identifier.NameKey(name)
-	}
-	row, selected := s.byName[key]
-	if !selected {
-		if s.limit > 0 && len(s.names) == s.limit {
-			s.truncated = true
-			return
-		}
-		row = int32(len(s.names))
-		s.names = append(s.names, name)
-		s.chains = append(s.chains, chain{})
-		if s.byName != nil {
-			s.byName[key] = row
-		}
-	}
-
-	at := int32(len(s.pieces))
-	s.pieces = append(s.pieces, added)
-	c := &s.chains[row]
-	if c.first == 0 {
-		c.first = at
-	} else {
-		s.pieces[c.last].next = at
-	}
-	c.last = at
 }

@@ -76,16 +76,15 @@ func (db DB) Scan(ctx context.Context, req source.Request) (source.Selection, er
 		sel.close()
 		return nil, err
 	}
-	// Probe asks in which time ranges the series have samples. Do not pass NewList the ranges in which no series can have
-	// any samples.
+	// Probe asks in which time ranges the series have samples. Leave out the ranges in which none can have any.
 	req.Probe = slices.DeleteFunc(slices.Clone(req.Probe), func(r block.TimeRange) bool { return !sel.overlaps(r) })
-	list, err := source.NewList(req, sel.names, sel)
+	list, err := sel.List(req, &source.NameTable{Names: sel.lists, Loader: sel})
 	if err != nil {
 		sel.close()
 		return nil, err
 	}
 	list.Info.Blocks = sel.served
-	list.Info.Truncated = sel.truncated || sel.thinned
+	list.Info.Truncated = list.Info.Truncated || sel.truncated || sel.thinned
 	list.Info.Epoch = db.Epoch + sel.view.Repairs()
 	for _, b := range sel.blocks {
 		list.Info.Opened = append(list.Info.Opened, b.id)
@@ -124,11 +123,11 @@ func (db DB) Labels(ctx context.Context, req source.Request, name string) ([]str
 // blockLabels returns the values of a label in the open blocks, or the label names if name is empty, with duplicates.
 func (s *selection) blockLabels(ctx context.Context, name string) (all []string, _ error) {
 	if name != "" {
-		s.limit = maxExactSeries
+		s.limit = maxExactSeries + 1
 		if err := s.findInBlocks(ctx); err != nil {
 			return nil, err
 		}
-		if !s.truncated {
+		if !s.truncated && len(s.Refs) < s.limit {
 			return s.values(name), nil
 		}
 	}

@@ -19,7 +19,7 @@ var errNoOutput = errors.New("only the querier can merge these series")
 // buffers.
 type outputBuilder struct {
 	req      *source.Request
-	stored   []*haReplica
+	stored   []*source.Stored
 	replicas []dedup.Replica
 	floats   samples.Floats
 	chunk    chunkenc.XOR2Chunk
@@ -30,7 +30,7 @@ type outputBuilder struct {
 func (b *outputBuilder) build(dst []replicas.Chunk, copies []source.Copy) ([]replicas.Chunk, error) {
 	out := b.req.Output
 	if len(copies) == 1 { // There is nothing to merge, so its chunks need no decoding.
-		return loadChunks(dst, copies[0], out.Start)
+		return loadChunks(dst, copies[0], out.Start, out.End)
 	}
 	if !out.Deduplicate {
 		return nil, errNoOutput
@@ -42,14 +42,17 @@ func (b *outputBuilder) build(dst []replicas.Chunk, copies []source.Copy) ([]rep
 			return nil, errNoOutput
 		}
 		if i == len(b.stored) {
-			b.stored = append(b.stored, &haReplica{req: b.req})
+			b.stored = append(b.stored, &source.Stored{})
 		}
-		b.stored[i].copy = c
+		b.stored[i].Reset(c, b.req.Start, b.req.End)
 		b.replicas = append(b.replicas, dedup.Replica{ID: c.Table.HAReplica(c.Row), Samples: b.stored[i]})
 	}
 
-	b.floats.Truncate(0)
 	s := dedup.Series{Replicas: b.replicas, MinTime: out.Start, MaxTime: out.End, Now: out.Now, Up: metric == "up"}
+	if i, ok := s.Sole(); ok {
+		return loadChunks(dst, copies[i], out.Start, out.End)
+	}
+	b.floats.Truncate(0)
 	err := s.AppendFloats(&b.floats, out.Start, out.End, samples.All)
 	if errors.Is(err, samples.ErrHistograms) || b.floats.Len() > maxOutputSamples {
 		return nil, errNoOutput
@@ -71,38 +74,4 @@ func (b *outputBuilder) encode() replicas.Chunk {
 		app.Append(b.floats.StartAt(i), t, b.floats.At(i))
 	}
 	return replicas.Chunk{Samples: &b.chunk, MinTime: times[0], MaxTime: times[len(times)-1]}
-}
-
-// haReplica reads one HA replica on demand. It implements samples.Reader and dedup.Pacer.
-type haReplica struct {
-	req  *source.Request
-	copy source.Copy
-
-	// Buffers for AppendFloats.
-	chunks []replicas.Chunk
-	merged replicas.Series
-}
-
-func (r *haReplica) AppendFloats(dst *samples.Floats, mint, maxt int64, limit int) (err error) {
-	if r.chunks, err = r.copy.Table.AppendChunks(r.chunks[:0], r.copy.Ref, mint, maxt); err != nil {
-		return err
-	}
-	r.merged.Reset(r.chunks, r.req.Start, r.req.End)
-	return r.merged.AppendFloats(dst, mint, maxt, limit)
-}
-
-// HasHistograms leaves it to AppendFloats to find any histograms.
-func (r *haReplica) HasHistograms() bool { return false }
-
-// Iterator is needed only for histograms, which have no output.
-func (r *haReplica) Iterator(chunkenc.Iterator) chunkenc.Iterator {
-	return samples.ErrIterator(samples.ErrHistograms)
-}
-
-func (r *haReplica) Pace(mint, maxt int64) (_ dedup.Tail, known bool) {
-	pacer, ok := r.copy.Table.(*source.NameTable).Loader.(source.Pacer)
-	if !ok {
-		return dedup.Tail{}, false
-	}
-	return pacer.Pace(r.copy.Ref, mint, maxt)
 }

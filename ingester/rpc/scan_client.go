@@ -326,12 +326,21 @@ func sum(counts []uint32) (total uint64) {
 	return total
 }
 
+// frameNames implements source.Names.
+type frameNames []struct {
+	name      source.Name
+	haReplica string
+}
+
+func (n frameNames) Name(row uint32) source.Name { return n[row].name }
+func (n frameNames) HAReplica(row uint32) string { return n[row].haReplica }
+
 // decodeSeries fills the labels of table. In the result, Ref.First and Ref.N locate the chunks.
 // The frame must have passed checkFrame.
 func (r *frameReader) decodeSeries(f *storepb.ScanFrame, table *source.NameTable) ([]source.Ref, error) {
 	refs := make([]source.Ref, len(f.LabelSizes))
-	table.Names = make([]source.Name, len(refs))
-	table.HAReplicas = make([]string, len(refs))
+	names := make(frameNames, len(refs))
+	table.Names = names
 	rest := f.Labels
 	var firstChunk int64
 	for i, size := range f.LabelSizes {
@@ -345,14 +354,13 @@ func (r *frameReader) decodeSeries(f *storepb.ScanFrame, table *source.NameTable
 		if !r.follows(name.Metric, id) {
 			return nil, fmt.Errorf("series %s is out of order", encoded)
 		}
-		table.Names[i] = name
-		table.HAReplicas[i] = r.identifier.HAReplica(name.Get)
+		names[i].name, names[i].haReplica = name, r.identifier.HAReplica(name.Get)
 		refs[i] = source.Ref{ID: id, Row: uint32(i), First: firstChunk, N: f.ChunkCounts[i]}
 		firstChunk += int64(f.ChunkCounts[i])
 	}
 	if r.keep != nil {
 		refs = slices.DeleteFunc(refs, func(ref source.Ref) bool {
-			return !r.keep(table.Names[ref.Row], table.HAReplicas[ref.Row])
+			return !r.keep(names.Name(ref.Row), names.HAReplica(ref.Row))
 		})
 	}
 	return refs, nil

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math"
 	"slices"
 
 	"github.com/prometheus/common/model"
@@ -200,7 +199,7 @@ func (w *frameWriter) writeEach(sel source.Selection, write func([]source.Copy) 
 func (w *frameWriter) writeStored(copies []source.Copy) (err error) {
 	for _, c := range copies {
 		if !w.req.LabelsOnly {
-			if w.chunks, err = loadChunks(w.chunks[:0], c, w.req.Start); err != nil {
+			if w.chunks, err = loadChunks(w.chunks[:0], c, w.req.Start, w.req.End); err != nil {
 				return readError(c, err)
 			}
 		}
@@ -248,9 +247,9 @@ func (w *frameWriter) write(c source.Copy) error {
 	return nil
 }
 
-// loadChunks returns the chunks of a series that do not end before since, in the memory of dst, which must be empty.
-func loadChunks(dst []replicas.Chunk, c source.Copy, since int64) ([]replicas.Chunk, error) {
-	chunks, err := c.Table.AppendChunks(dst, c.Ref, since, math.MaxInt64)
+// loadChunks returns the chunks of a series that overlap [mint, maxt], in the memory of dst, which must be empty.
+func loadChunks(dst []replicas.Chunk, c source.Copy, mint, maxt int64) ([]replicas.Chunk, error) {
+	chunks, err := c.Table.AppendChunks(dst, c.Ref, mint, maxt)
 	if err != nil {
 		return nil, err
 	}
@@ -261,8 +260,8 @@ func loadChunks(dst []replicas.Chunk, c source.Copy, since int64) ([]replicas.Ch
 func (w *frameWriter) addSeries(c source.Copy) {
 	f := w.frame
 	before := len(f.Labels)
-	// An ingester's selections come from source.NewList, whose tables are always NameTables.
-	f.Labels = c.Table.(*source.NameTable).Names[c.Row].AppendLabelBytes(f.Labels)
+	// An ingester's selections are source.Lists, whose tables are always NameTables.
+	f.Labels = c.Table.(*source.NameTable).Name(c.Row).AppendLabelBytes(f.Labels)
 	f.LabelSizes = append(f.LabelSizes, uint32(len(f.Labels)-before))
 	f.Ids = append(f.Ids, c.ID.Locality, c.ID.Hash)
 	f.ChunkCounts = append(f.ChunkCounts, 0)

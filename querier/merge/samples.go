@@ -2,6 +2,7 @@ package merge
 
 import (
 	"cmp"
+	"math"
 	"slices"
 
 	"github.com/prometheus/common/model"
@@ -113,7 +114,7 @@ func (s *Set) deduplicate(scratch *Scratch, copies []source.Copy) (chunkenc.Iter
 		}
 		id, n := gatherReplica(copies)
 		lazy := scratch.replicas[i]
-		*lazy = lazyReplica{set: s, copies: copies[:n], mint: readMint, maxt: readMaxt, first: lazy.first}
+		lazy.reset(s, copies[:n], readMint, readMaxt)
 		d.Replicas = append(d.Replicas, dedup.Replica{ID: id, Samples: lazy})
 		copies = copies[n:]
 	}
@@ -146,6 +147,7 @@ func gatherReplica(copies []source.Copy) (id string, n int) {
 
 // mergedCopies holds the memory of a result of mergeCopies.
 type mergedCopies struct {
+	local  source.Stored // See localCopy.
 	series replicas.Series
 	chunks []replicas.Chunk
 	rules  *Rules
@@ -162,12 +164,43 @@ func (m *mergedCopies) ObserveTie(t int64) {
 	m.rules.OnTie(stream.Labels{Name: table.Get(row, model.MetricNameLabel), Table: table, Row: row}, t)
 }
 
+// localCopy returns the index of the only copy that is not in the bucket, if that is in this process, or else -1. Such a
+// copy is decoded where it lies. Those of several ingesters are loaded, so that identical chunks are decoded once.
+func localCopy(copies []source.Copy) int {
+	local := -1
+	for i := range copies {
+		if Columns(copies[i]) != nil {
+			continue
+		}
+		if local >= 0 || source.DecoderOf(copies[i].Table) == nil {
+			return -1
+		}
+		local = i
+	}
+	return local
+}
+
+// mergedSamples is a result of mergeCopies.
+type mergedSamples interface {
+	chunkenc.Iterable
+	samples.Reader
+}
+
 // mergeCopies merges the unmasked samples in [mint, maxt] that the sources have of one HA replica.
-func (s *Set) mergeCopies(dst *mergedCopies, copies []source.Copy, mint, maxt int64) (_ *replicas.Series, err error) {
+func (s *Set) mergeCopies(dst *mergedCopies, copies []source.Copy, mint, maxt int64) (_ mergedSamples, err error) {
+	local := localCopy(copies)
+	if local >= 0 {
+		dst.local.Reset(copies[local], mint, maxt)
+		if len(copies) == 1 && len(s.deleted(copies[local])) == 0 {
+			return &dst.local, nil
+		}
+	}
 	chunks := slices.Grow(dst.chunks[:0], 2*len(copies))
-	for _, c := range copies {
+	for i, c := range copies {
 		start := len(chunks)
-		if chunks, err = c.Table.AppendChunks(chunks, c.Ref, mint, maxt); err != nil {
+		if i == local {
+			chunks = dst.local.AppendChunk(chunks)
+		} else if chunks, err = c.Table.AppendChunks(chunks, c.Ref, mint, maxt); err != nil {
 			return nil, err
 		}
 		source.Mask(chunks[start:], s.deleted(c))
@@ -239,11 +272,34 @@ type lazyReplica struct {
 	copies     []source.Copy
 	mint, maxt int64
 
+	// What Pace needs.
+	isPaced  bool            // All copies are in the bucket, but for at most one that is local and not masked.
+	local    source.Ref      // That copy.
+	decoder  source.Decoder  // Its Decoder, or nil.
+	inBucket block.TimeRange // Encloses the other copies.
+
 	// first is the memory for loads, which is reused across series. An iterator may read it until then, because Iterator
 	// loads the whole range, after which nothing is loaded again.
 	first        mergedCopies
-	merged       *replicas.Series // Nil until loaded.
-	since, until int64            // merged has only the samples in this inclusive range.
+	merged       mergedSamples // Nil until loaded.
+	since, until int64         // merged has only the samples in this inclusive range.
+}
+
+func (r *lazyReplica) reset(s *Set, copies []source.Copy, mint, maxt int64) {
+	r.set, r.copies, r.mint, r.maxt = s, copies, mint, maxt
+	r.merged, r.decoder = nil, nil
+	r.isPaced = true
+	r.inBucket = block.TimeRange{From: math.MaxInt64, To: math.MinInt64}
+	for _, c := range copies {
+		if columns := Columns(c); columns != nil {
+			times := columns.Range().TimeRange
+			r.inBucket = block.TimeRange{From: min(r.inBucket.From, times.From), To: max(r.inBucket.To, times.To)}
+			continue
+		}
+		isFirst := r.decoder == nil
+		r.local, r.decoder = c.Ref, source.DecoderOf(c.Table)
+		r.isPaced = r.isPaced && isFirst && r.decoder != nil && len(s.deleted(c)) == 0
+	}
 }
 
 // load makes r.merged hold the samples in [since, until]. It loads them again if an earlier call has left any out.
@@ -301,29 +357,12 @@ func (r *lazyReplica) HasHistograms() bool {
 // Pace asks the source how regularly the series was scraped, which spares decoding it. A source knows neither
 // tombstones nor the other copies, so it must be the only one that can have samples in [mint, maxt].
 func (r *lazyReplica) Pace(mint, maxt int64) (_ dedup.Tail, known bool) {
-	if mint < r.mint || maxt > r.maxt {
+	mayBeInBucket := r.inBucket.From <= maxt && mint < r.inBucket.To
+	switch {
+	case !r.isPaced || mayBeInBucket || mint < r.mint || maxt > r.maxt:
 		return dedup.Tail{}, false
+	case r.decoder == nil:
+		return dedup.Tail{Pace: dedup.EmptyPace()}, true
 	}
-	var only *source.Copy
-	for i, c := range r.copies {
-		if columns := Columns(c); columns != nil && !columns.Range().Overlaps(block.Inclusive(mint, maxt)) {
-			continue
-		}
-		if only != nil {
-			return dedup.Tail{}, false
-		}
-		only = &r.copies[i]
-	}
-	if only == nil {
-		return dedup.Tail{}, false
-	}
-	table, ok := only.Table.(*source.NameTable)
-	if !ok || len(r.set.deleted(*only)) > 0 {
-		return dedup.Tail{}, false
-	}
-	pacer, ok := table.Loader.(source.Pacer)
-	if !ok {
-		return dedup.Tail{}, false
-	}
-	return pacer.Pace(only.Ref, mint, maxt)
+	return r.decoder.Pace(r.local, mint, maxt)
 }

@@ -55,8 +55,8 @@ type worker struct {
 }
 
 // minSkippedTime is the shortest time between two ranges, in ms, for which skipping the samples is faster than decoding
-// them.
-const minSkippedTime = 30 * 60 * 1000
+// them. It lets a read of the head leave out whole chunks.
+const minSkippedTime = 15 * 60 * 1000
 
 func newWorker(ctx context.Context, rd *Reader) *worker {
 	w := &worker{ctx: ctx, reader: rd, needsCounts: rd.needsCounts()}

@@ -1,0 +1,220 @@
+package dedup
+
+import (
+	"math"
+
+	"github.com/varvedb/varve/blocks/samples"
+)
+
+// The first replica is the one with the lowest ID, which wins a tie. It is selected unless something has gone wrong, so
+// this file has the shortcuts that prove that with little or no decoding. None of them changes a result.
+
+// Sole returns the index of a replica whose samples in [MinTime, MaxTime] are the output, if the paces show one.
+func (s *Series) Sole() (replica int, ok bool) {
+	first, from := s.knownFirst()
+	return first, from == math.MinInt64
+}
+
+// maxKnownWindows limits the search of knownFirst, because a range may have any length. Older samples have left the
+// ingesters, which alone know paces.
+const maxKnownWindows = 48
+
+// knownFirst returns the index of the first replica, and the start of the window from which the paces show that it is
+// the output. That is math.MinInt64 if they do throughout, and later than all windows if they show nothing.
+func (s *Series) knownFirst() (first int, from int64) {
+	if len(s.Replicas) == 0 {
+		return 0, math.MaxInt64
+	}
+	for i := range s.Replicas {
+		if s.Replicas[i].ID < s.Replicas[first].ID {
+			first = i
+		}
+	}
+	if s.MinTime > s.MaxTime || s.knownEmpty() {
+		return first, math.MinInt64
+	}
+
+	start, last := plannedRange(s.MinTime, s.MaxTime, s.Now)
+	from = math.MinInt64
+	if oldest := hourStart(min(last, s.Now)) - maxKnownWindows*window; start < oldest {
+		start, from = oldest, oldest
+	}
+	for start <= last {
+		limit := windowEnd(start, s.Now)
+		if !s.knownFirstIn(first, start, limit) {
+			from = limit
+		}
+		start = limit
+	}
+	return first, from
+}
+
+// pace is Pacer.Pace for any replica. The `up` metric has gaps that no Pace knows of: its zeros.
+func (r *Replica) pace(isUpMetric bool, mint, maxt int64) (_ Tail, known bool) {
+	pacer, ok := r.Samples.(Pacer)
+	if !ok || isUpMetric {
+		return Tail{}, false
+	}
+	return pacer.Pace(mint, maxt)
+}
+
+// knownEmpty reports whether the paces show that all replicas have ended before the output begins.
+func (s *Series) knownEmpty() bool {
+	for i := range s.Replicas {
+		if pace, known := s.Replicas[i].pace(s.Up, s.MinTime, s.MaxTime); !known || pace.Last >= s.MinTime {
+			return false
+		}
+	}
+	return true
+}
+
+// knownFirstIn reports whether the paces show that the output of the window [start, limit) is the first replica.
+func (s *Series) knownFirstIn(firstIndex int, start, limit int64) bool {
+	first, known := s.Replicas[firstIndex].pace(s.Up, start, limit-1)
+	isEmpty := first.isEmptyIn(start, limit)
+	if !known || !isEmpty && !first.isSteadyIn(start) {
+		return false
+	}
+	for i := range s.Replicas {
+		if i == firstIndex {
+			continue
+		}
+		other, known := s.Replicas[i].pace(s.Up, start, limit-1)
+		if known && other.isEmptyIn(start, limit) {
+			continue
+		}
+		if !known || isEmpty || !other.isSteadyIn(start) {
+			return false
+		}
+		if !leadsAtStart(&first, &other, start) || !s.leadsAtEnd(&first, &other, limit) {
+			return false
+		}
+	}
+	return true
+}
+
+// Of two steady replicas, the other can displace the first only by scraping faster, by beginning earlier, or by
+// outlasting it. The next two functions rule that out. The intervals are known only to lie between Shortest and Longest,
+// so each condition takes the bound that is less favorable to the first replica. A false result only means that the
+// samples must be read.
+
+// leadsAtStart mirrors windowPoints.candidates and windowPoints.birthAfter for the window at start.
+func leadsAtStart(first, other *Tail, start int64) bool {
+	if isSlower(int64(first.Longest), int64(other.Shortest)) {
+		return false
+	}
+	firstOffset, otherOffset := first.offsetIn(start), other.offsetIn(start)
+	firstIsPunctual := firstOffset < int64(first.Shortest)
+	mayBePunctual := otherOffset < int64(first.Longest)
+	mayHaveEarlierScrape := firstOffset-otherOffset >= int64(first.Shortest)
+	return firstIsPunctual || !mayBePunctual && !mayHaveEarlierScrape
+}
+
+// leadsAtEnd mirrors run.reaches, windowPoints.repeatsLastScrape and windowPoints.endOf for the window that ends at
+// limit.
+func (s *Series) leadsAtEnd(first, other *Tail, limit int64) bool {
+	end := min(limit, s.Now) // limit is math.MaxInt64 while the window is still open.
+	firstIsStale, otherIsStale := first.endsStaleBefore(limit), other.endsStaleBefore(limit)
+	mayEndWithWindow := otherIsStale && s.MaxTime > limit-maxSkew // see planner.endWithWindow
+	if firstReachesEnd := !firstIsStale && withinInterval(end-first.Last, int64(first.Shortest)); firstReachesEnd {
+		return !mayEndWithWindow
+	}
+
+	firstEnds, _ := first.lastValue()
+	_, otherEnds := other.lastValue()
+	mayReachEnd := !otherIsStale && withinInterval(end-other.Last, int64(other.Longest))
+	mayHaveLaterScrape := otherEnds-firstEnds >= int64(min(first.Shortest, other.Shortest))
+	if mayReachEnd || mayHaveLaterScrape {
+		return false
+	}
+	if firstIsStale && otherIsStale && max(first.Last-other.Last, other.Last-first.Last) < int64(first.Shortest) {
+		return true // Both have seen the same end, so the first replica's marker stands for it.
+	}
+	// Only the samples tell whose stale marker follows the first replica's last value. Another replica's marker is a
+	// switch, which can drop the values of the preceding maxSkew. If a pod ends at 16:40, for example, the output is
+	// known up to about 16:35.
+	mayNeedMarker := (firstIsStale || otherIsStale) && s.MaxTime > firstEnds-maxSkew
+	return !mayNeedMarker && !mayEndWithWindow
+}
+
+// planFirst plans a single run with the samples that the first replica has in [mint, maxt], and reads no others.
+func (p *planner) planFirst(mint, maxt int64, needed samples.Spans) ([]run, error) {
+	r := &p.replicas[0]
+	r.buf.NeededValues = needed
+	if err := r.read(mint, maxt, samples.All); err != nil || r.points.len() == 0 {
+		return nil, err
+	}
+	times := r.points.times
+	p.runs = append(p.runs, run{mint: times[0], maxt: times[len(times)-1], firstT: times[0]})
+	return p.runs, nil
+}
+
+// finishWithFirst plans all windows from start on, if the paces show that the first replica continues in them. Unlike
+// selectFirst, it reads no other replica even if the samples end early, as when their senders are behind.
+func (p *planner) finishWithFirst(start int64) (ok bool) {
+	isSwitch := len(p.runs) > 0 && p.runs[len(p.runs)-1].replica != 0
+	if start < p.firstFrom || isSwitch {
+		return false
+	}
+	p.win.limit = p.maxt + 1
+	if times := p.replicas[0].points.since(start).before(p.win.limit).times; len(times) > 0 {
+		p.runs = append(p.runs, run{mint: times[0], maxt: times[len(times)-1], firstT: times[0]})
+	}
+	return true
+}
+
+// selectFirst plans the window at start like selectRuns, provided that the first replica is certain to be selected. It
+// reads only the first few samples of the others, and none if their pace is known.
+func (p *planner) selectFirst(start int64) (r run, ok bool, err error) {
+	limit := windowEnd(start, p.now)
+	// planner.plan has loaded the first replica for the whole read range.
+	points := p.replicas[0].points.since(start).before(limit)
+	interval, regular := estimateInterval(points)
+	if !regular || points.missing(0) {
+		return run{}, false, nil
+	}
+	end := min(limit, p.now)
+	startsInTime := points.times[0] < start+min(interval, window)
+	endsInTime := withinInterval(end-points.times[points.len()-1], interval)
+	if !startsInTime || !endsInTime {
+		return run{}, false, nil
+	}
+	r = points.runFrom(0, interval)
+	if !r.reaches(end) { // there is a gap in between
+		return run{}, false, nil
+	}
+	for i := 1; i < len(p.replicas); i++ {
+		if faster, err := p.mayBeFaster(&p.replicas[i], interval, start, limit); faster || err != nil {
+			return run{}, false, err
+		}
+	}
+	p.win.limit = limit // The next window to plan starts here.
+	return r, true, nil
+}
+
+// mayBeFaster reports whether a replica may have a substantially shorter interval in the window [start, limit).
+func (p *planner) mayBeFaster(r *replica, interval, start, limit int64) (bool, error) {
+	pace, known := r.pace(r.isUpMetric, start, limit-1)
+	if known && pace.isSteadyIn(start) && !isSlower(interval, int64(pace.Shortest)) {
+		return false, nil
+	}
+	points, err := r.probe(start, p.readMaxt)
+	switch {
+	case err != nil:
+		return false, err
+	case points.len() == 0 || points.times[0] >= limit:
+		return false, nil // no samples in the window
+	case points.len() < probeSamples || points.times[probeSamples-1] >= limit:
+		return true, nil // too few to tell
+	}
+	return isSlower(interval, points.shortestStep()), nil
+}
+
+// shortestStep returns the shortest step between the first probeSamples points, which must exist.
+func (p points) shortestStep() int64 {
+	step := int64(math.MaxInt64)
+	for i := 1; i < probeSamples; i++ {
+		step = min(step, p.times[i]-p.times[i-1])
+	}
+	return step
+}

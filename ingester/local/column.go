@@ -1,0 +1,199 @@
+package local
+
+import (
+	"cmp"
+	"context"
+	"math"
+	"slices"
+	"weak"
+
+	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
+
+	"github.com/varvedb/varve/blocks/source"
+	"github.com/varvedb/varve/ingester/head"
+	"github.com/varvedb/varve/pkg/series"
+)
+
+// A column lists all series that the head or a block has of one metric. A fleet's dashboards and rules ask for the same
+// columns again and again, and finding, identifying and sorting their series would cost more than reading the samples.
+// The Cache therefore keeps columns in order, and a request that selects a good share of one only filters it.
+//
+// A column knows nothing about samples, so no write outdates it. A block's never changes. The head only appends to its
+// own, until a cut changes head.Column.Version.
+
+const (
+	// minColumn is the number of series up to which a search of the index is cheap enough.
+	minColumn = 512
+	// columnShare is how many series of a column can be filtered in the time that it takes to find and sort one.
+	columnShare = 8
+	// maxColumns is the most metrics that a request selects from columns. It covers a metric and its aliases.
+	maxColumns = 8
+)
+
+// columnSelector selects from the columns of one metric.
+type columnSelector struct {
+	metric     string
+	filters    []head.Filter // One for each selector that matches the metric.
+	matchesAll bool
+}
+
+func (c *columnSelector) matches(name source.Name) bool {
+	return slices.ContainsFunc(c.filters, func(f head.Filter) bool { return f.Passes(name) })
+}
+
+// candidateColumns returns the columns that contain all selected series, and the number of the head's series from which
+// the request should select from them. That may be 0, or else math.MaxInt if it never should.
+func (s *selection) candidateColumns() (columns []columnSelector, many int) {
+	if s.limit > 0 || s.quota != nil {
+		return nil, math.MaxInt
+	}
+	for _, matchers := range s.req.Selectors {
+		onName, filter := head.NewFilter(matchers)
+		listing := slices.IndexFunc(onName, func(m *labels.Matcher) bool { return len(series.PossibleValues(m)) > 0 })
+		if listing < 0 {
+			return nil, math.MaxInt
+		}
+		for _, metric := range series.PossibleValues(onName[listing]) {
+			if slices.ContainsFunc(onName, func(m *labels.Matcher) bool { return !m.Matches(metric) }) {
+				continue
+			}
+			i := slices.IndexFunc(columns, func(c columnSelector) bool { return c.metric == metric })
+			if i < 0 {
+				i, columns = len(columns), append(columns, columnSelector{metric: metric})
+			}
+			if len(columns) > maxColumns || metric == "" {
+				return nil, math.MaxInt
+			}
+			columns[i].filters = append(columns[i].filters, filter)
+			columns[i].matchesAll = columns[i].matchesAll || len(filter) == 0
+		}
+	}
+
+	var total, certain int
+	for _, c := range columns {
+		n := len(s.db.Head.Column(c.metric).Series)
+		total += n
+		if c.matchesAll {
+			certain += n
+		}
+	}
+	switch many = max(minColumn, total/columnShare); {
+	case total > s.maxColumn():
+		return nil, math.MaxInt
+	case certain >= many:
+		return columns, 0
+	}
+	return columns, many
+}
+
+// maxColumn returns the most series that are worth putting in order. A flood of them is left to a search, which stops
+// at the request's budget or bound.
+func (s *selection) maxColumn() int {
+	n := s.db.Cache.maxColumnBytes() / headSeriesBytes
+	if s.isBounded() {
+		n = min(n, s.db.BoundBytes/source.QuotaSeriesBytes)
+	}
+	return int(n)
+}
+
+func (s *selection) columnKey(metric string) columnKey {
+	return columnKey{metric: metric, identity: source.NewIdentifier(s.req.Identity, metric).Key()}
+}
+
+// addHeadColumns adds the selected series of the head.
+func (s *selection) addHeadColumns(ctx context.Context) error {
+	if !s.view.Times().Overlaps(head.Range{Min: s.req.Start, Max: s.req.End}) {
+		return nil
+	}
+	for i := range s.columns {
+		for _, l := range s.headColumn(s.columns[i].metric) {
+			if err := s.addList(ctx, l, nil, &s.columns[i]); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// maxNewShare is the inverse of the share of new series at which a column of the head is sorted again.
+const maxNewShare = 16
+
+// headColumn returns the series of a metric in two lists: those that the cache has in order, and those that are newer.
+func (s *selection) headColumn(metric string) [2]list {
+	if len(s.db.Head.Column(metric).Series) == 0 { // As for most aliases.
+		return [2]list{}
+	}
+	key := s.columnKey(metric)
+	key.head = weak.Make(s.db.Head)
+	var current head.Column
+	isUsable := func(c *column) bool {
+		current = s.db.Head.Column(metric) // After the cache's, so that it is not the shorter one.
+		return c != nil && c.version == current.Version && len(current.Series)-c.len() <= c.len()/maxNewShare
+	}
+	c, _ := s.db.Cache.column(key, isUsable, func() (*column, error) {
+		return &column{order: s.sorted(list{inHead: current.Series}).order, version: current.Version}, nil
+	})
+	known, newer := current.Series[:c.len()], current.Series[c.len():]
+	return [2]list{{order: c.order, inHead: known}, s.sorted(list{inHead: newer})}
+}
+
+// addBlockColumns adds the selected series of a block, unless the request has no columns or they are too large.
+func (s *selection) addBlockColumns(ctx context.Context, b *blockReader) (isAdded bool, _ error) {
+	var all []list
+	for _, selector := range s.columns {
+		key := s.columnKey(selector.metric)
+		key.block = b.owner
+		exists := func(c *column) bool { return c != nil }
+		c, err := s.db.Cache.column(key, exists, func() (*column, error) { return s.readColumn(ctx, b, selector.metric) })
+		if err != nil || c == nil || c.isTooLarge || c.len() > s.maxColumn() {
+			return false, err
+		}
+		all = append(all, list{order: c.order, inBlock: c.series})
+	}
+	for i, l := range all {
+		if err := s.addList(ctx, l, b, &s.columns[i]); err != nil {
+			return false, err
+		}
+	}
+	return len(all) > 0, nil
+}
+
+// readColumn decodes all series of a metric in a block, at the expense of the cache and not of the request. It returns
+// nil if the request should not wait for that many, or if other columns that are being read leave no room.
+func (s *selection) readColumn(ctx context.Context, b *blockReader, metric string) (c *column, _ error) {
+	postings, err := b.index.Postings(ctx, model.MetricNameLabel, metric)
+	if err != nil {
+		return nil, err
+	}
+	refs := take(nil, postings, s.maxColumn()+1)
+	if postings.Err() != nil || len(refs) > s.maxColumn() {
+		return nil, postings.Err()
+	}
+
+	var all []*cachedSeries
+	defer func() { // A damaged index may also end the function with a panic; see disk.ReadMapped.
+		if c == nil || c.isTooLarge {
+			s.db.Cache.release(all)
+		}
+	}()
+	var total int64
+	for _, ref := range refs {
+		metas, err := s.decode(b, ref)
+		if err != nil || ctx.Err() != nil {
+			return nil, cmp.Or(err, ctx.Err())
+		}
+		if len(metas) == 0 {
+			continue
+		}
+		series, bytes := s.db.Cache.acquire(s.encoded, metas)
+		if series == nil {
+			return nil, nil
+		}
+		all = append(all, series)
+		if total += bytes; total > s.db.Cache.maxColumnBytes() {
+			return &column{isTooLarge: true}, nil
+		}
+	}
+	return &column{order: s.sorted(list{inBlock: all}).order, series: all}, nil
+}
