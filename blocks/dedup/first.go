@@ -2,6 +2,7 @@ package dedup
 
 import (
 	"math"
+	"slices"
 
 	"github.com/varvedb/varve/blocks/samples"
 )
@@ -30,7 +31,7 @@ func (s *Series) knownFirst() (first int, from int64) {
 			first = i
 		}
 	}
-	if s.MinTime > s.MaxTime || s.knownEmpty() {
+	if s.MinTime > s.MaxTime {
 		return first, math.MinInt64
 	}
 
@@ -39,29 +40,53 @@ func (s *Series) knownFirst() (first int, from int64) {
 	if oldest := hourStart(min(last, s.Now)) - maxKnownWindows*window; start < oldest {
 		start, from = oldest, oldest
 	}
+	paces := slices.Grow(make([]knownPace, 0, 2), len(s.Replicas))[:len(s.Replicas)] // A pair needs no allocation.
 	for start <= last {
 		limit := windowEnd(start, s.Now)
-		if !s.knownFirstIn(first, start, limit) {
+		if !s.updatePaces(paces, start, limit-1) || !s.knownFirstIn(paces, first, start, limit) {
 			from = limit
 		}
 		start = limit
 	}
+	if from != math.MinInt64 && s.knownEmpty() {
+		return first, math.MinInt64
+	}
 	return first, from
 }
 
+// knownPace is a result of Pacer.Pace.
+type knownPace struct {
+	*Tail
+	maxt int64
+}
+
 // pace is Pacer.Pace for any replica. The `up` metric has gaps that no Pace knows of: its zeros.
-func (r *Replica) pace(isUpMetric bool, mint, maxt int64) (_ Tail, known bool) {
-	pacer, ok := r.Samples.(Pacer)
-	if !ok || isUpMetric {
-		return Tail{}, false
+func (r *Replica) pace(isUpMetric bool, mint int64) (p knownPace) {
+	if pacer, ok := r.Samples.(Pacer); ok && !isUpMetric {
+		p.Tail, p.maxt = pacer.Pace(mint)
 	}
-	return pacer.Pace(mint, maxt)
+	return p
+}
+
+func (p knownPace) isKnownUpTo(t int64) bool { return p.Tail != nil && p.maxt >= t }
+
+// updatePaces makes the paces, which are of no later time, describe [mint, maxt]. It reports whether all are known.
+func (s *Series) updatePaces(paces []knownPace, mint, maxt int64) bool {
+	for i := range paces {
+		if paces[i].isKnownUpTo(maxt) {
+			continue
+		}
+		if paces[i] = s.Replicas[i].pace(s.Up, mint); !paces[i].isKnownUpTo(maxt) {
+			return false
+		}
+	}
+	return true
 }
 
 // knownEmpty reports whether the paces show that all replicas have ended before the output begins.
 func (s *Series) knownEmpty() bool {
 	for i := range s.Replicas {
-		if pace, known := s.Replicas[i].pace(s.Up, s.MinTime, s.MaxTime); !known || pace.Last >= s.MinTime {
+		if pace := s.Replicas[i].pace(s.Up, s.MinTime); !pace.isKnownUpTo(s.MaxTime) || pace.Last >= s.MinTime {
 			return false
 		}
 	}
@@ -69,24 +94,20 @@ func (s *Series) knownEmpty() bool {
 }
 
 // knownFirstIn reports whether the paces show that the output of the window [start, limit) is the first replica.
-func (s *Series) knownFirstIn(firstIndex int, start, limit int64) bool {
-	first, known := s.Replicas[firstIndex].pace(s.Up, start, limit-1)
+func (s *Series) knownFirstIn(paces []knownPace, firstIndex int, start, limit int64) bool {
+	first := paces[firstIndex].Tail
 	isEmpty := first.isEmptyIn(start, limit)
-	if !known || !isEmpty && !first.isSteadyIn(start) {
+	if !isEmpty && !first.isSteadyIn(start) {
 		return false
 	}
-	for i := range s.Replicas {
-		if i == firstIndex {
+	for i, other := range paces {
+		if i == firstIndex || other.isEmptyIn(start, limit) {
 			continue
 		}
-		other, known := s.Replicas[i].pace(s.Up, start, limit-1)
-		if known && other.isEmptyIn(start, limit) {
-			continue
-		}
-		if !known || isEmpty || !other.isSteadyIn(start) {
+		if isEmpty || !other.isSteadyIn(start) {
 			return false
 		}
-		if !leadsAtStart(&first, &other, start) || !s.leadsAtEnd(&first, &other, limit) {
+		if !leadsAtStart(first, other.Tail, start) || !s.leadsAtEnd(first, other.Tail, limit) {
 			return false
 		}
 	}
@@ -194,8 +215,8 @@ func (p *planner) selectFirst(start int64) (r run, ok bool, err error) {
 
 // mayBeFaster reports whether a replica may have a substantially shorter interval in the window [start, limit).
 func (p *planner) mayBeFaster(r *replica, interval, start, limit int64) (bool, error) {
-	pace, known := r.pace(r.isUpMetric, start, limit-1)
-	if known && pace.isSteadyIn(start) && !isSlower(interval, int64(pace.Shortest)) {
+	pace := r.pace(r.isUpMetric, start)
+	if pace.isKnownUpTo(limit-1) && pace.isSteadyIn(start) && !isSlower(interval, int64(pace.Shortest)) {
 		return false, nil
 	}
 	points, err := r.probe(start, p.readMaxt)

@@ -1,6 +1,7 @@
 package dedup_test
 
 import (
+	"math"
 	"math/rand/v2"
 	"testing"
 
@@ -19,7 +20,12 @@ type pacedSince struct {
 	readWhole bool // It has been asked for more than a few samples.
 }
 
-func (p *pacedSince) Pace(mint, _ int64) (dedup.Tail, bool) { return p.pace, mint >= p.since }
+func (p *pacedSince) Pace(mint int64) (*dedup.Tail, int64) {
+	if mint < p.since {
+		return nil, 0
+	}
+	return &p.pace, math.MaxInt64
+}
 
 func (*pacedSince) HasHistograms() bool { return false }
 

@@ -16,8 +16,9 @@ import (
 
 // Pacer is an optional interface for Replica.Samples.
 type Pacer interface {
-	// Pace describes some samples that include all those in [mint, maxt] (Unix ms), if their pace is known.
-	Pace(mint, maxt int64) (_ Tail, known bool)
+	// Pace describes some samples that include all those in [mint, maxt] (Unix ms), for the latest maxt that it can. It
+	// returns nil if it knows nothing. The caller must not modify the result.
+	Pace(mint int64) (_ *Tail, maxt int64)
 }
 
 // Pace describes the steady samples at the end of a series, those in [Since, Last]. Only the last can be a stale
@@ -32,9 +33,9 @@ type Pace struct {
 }
 
 // Since returns the start of the range that p describes.
-func (p Pace) Since() int64 { return p.Last - int64(max(p.Span, -p.Span)) + 1 }
+func (p *Pace) Since() int64 { return p.Last - int64(max(p.Span, -p.Span)) + 1 }
 
-func (p Pace) hasBirth() bool { return p.Span < 0 }
+func (p *Pace) hasBirth() bool { return p.Span < 0 }
 
 // Tail is the Pace of a series, and how the series ends. They are separate because a store knows the latter anyway.
 type Tail struct {
@@ -42,11 +43,14 @@ type Tail struct {
 	Stale bool // the sample at Last is a stale marker
 }
 
+// NoSamples is the Tail of a series without samples. It must not be modified.
+var NoSamples = &Tail{Pace: EmptyPace()}
+
 // endsStaleBefore reports whether the series has ended with a stale marker before t.
-func (s Tail) endsStaleBefore(t int64) bool { return s.Stale && s.Last < t }
+func (s *Tail) endsStaleBefore(t int64) bool { return s.Stale && s.Last < t }
 
 // lastValue returns bounds on the timestamp of the newest steady sample that is not a stale marker.
-func (s Tail) lastValue() (earliest, latest int64) {
+func (s *Tail) lastValue() (earliest, latest int64) {
 	if s.Stale {
 		return s.Last - int64(s.Longest), s.Last - int64(s.Shortest)
 	}
@@ -113,7 +117,7 @@ func (p *Pace) Trim(t int64) {
 
 // HasSampleIn reports whether p proves that there is a sample in [mint, maxt]. It goes by the last sample, and by the
 // first of an hour.
-func (p Pace) HasSampleIn(mint, maxt int64) bool {
+func (p *Pace) HasSampleIn(mint, maxt int64) bool {
 	if p.Span == 0 || mint > p.Last {
 		return false
 	}
@@ -125,13 +129,13 @@ func (p Pace) HasSampleIn(mint, maxt int64) bool {
 }
 
 // isEmptyIn reports whether p proves that there is no sample in [start, limit).
-func (p Pace) isEmptyIn(start, limit int64) bool {
+func (p *Pace) isEmptyIn(start, limit int64) bool {
 	return p.Last < start || p.hasBirth() && p.Since() >= limit
 }
 
 // isSteadyIn reports whether all samples in the window at start are steady, and enough that any estimate of their
 // interval lies between Shortest and Longest.
-func (p Pace) isSteadyIn(start int64) bool {
+func (p *Pace) isSteadyIn(start int64) bool {
 	// estimateInterval returns one of the steps between a window's first probeSamples samples. Those span one step less
 	// than probe; the spare step covers an offset that offsetIn has rounded down to 0.
 	probe := probeSamples * int64(p.Longest)
@@ -140,7 +144,7 @@ func (p Pace) isSteadyIn(start int64) bool {
 }
 
 // offsetIn returns the time from the start of a window to its first sample. It may return 0 for less than one step.
-func (p Pace) offsetIn(start int64) int64 {
+func (p *Pace) offsetIn(start int64) int64 {
 	switch {
 	case p.hasBirth() && p.Since() >= start:
 		return p.Since() - start

@@ -1,6 +1,7 @@
 package dedup_test
 
 import (
+	"math"
 	"math/rand/v2"
 	"slices"
 	"testing"
@@ -18,7 +19,7 @@ type paced struct {
 	read    bool
 }
 
-func (p *paced) Pace(_, _ int64) (dedup.Tail, bool) { return p.pace, true }
+func (p *paced) Pace(int64) (*dedup.Tail, int64) { return &p.pace, math.MaxInt64 }
 
 func (p *paced) Iterator(chunkenc.Iterator) chunkenc.Iterator {
 	p.read = true
@@ -256,12 +257,12 @@ type pacedInParts struct {
 	parts [3]*dedup.Tail
 }
 
-func (p *pacedInParts) Pace(mint, maxt int64) (dedup.Tail, bool) {
-	part := func(t int64) int64 { return min(max(t, 0)/7_200_000, 2) }
-	if pace := p.parts[part(mint)]; pace != nil && part(mint) == part(maxt) {
-		return *pace, true
+func (p *pacedInParts) Pace(mint int64) (*dedup.Tail, int64) {
+	const width = 7_200_000
+	if part := max(mint, 0) / width; part < 2 {
+		return p.parts[part], (part+1)*width - 1
 	}
-	return dedup.Tail{}, false
+	return p.parts[2], math.MaxInt64
 }
 
 // a stops without a stale marker, so the output switches to b for that. b lags, which drops a's last values.

@@ -128,7 +128,7 @@ func appendXOR2(dst *Floats, b []byte, mint, maxt int64, limit int) error {
 //	110    a new window and an XOR
 //	111    a stale marker
 //
-// This is the inner loop of queries on recent data. It is one function so that its state stays in local variables.
+// This is the inner loop of queries on recent data, so its state stays in local variables.
 func decodeXOR2(times, values []int64, b []byte, starts *xor2Starts, maxt int64) (int, error) {
 	firstStep, size := binary.Uvarint(b)
 	if size <= 0 {
@@ -180,10 +180,21 @@ func decodeXOR2(times, values []int64, b []byte, starts *xor2Starts, maxt int64)
 		w := load57(b, pos)
 		switch {
 		case i == 1: // has only a value
-		case w>>61 <= 0b100 && w>>56 != 0 && width <= maxUsualWidth && starts.from >= len(times):
-			c := usualCursor{pos: pos, t: t, v: v}
-			i += c.decode(times[i:], values[i:], b, step, maxt, leading, width)
-			pos, t, v = c.pos, c.t, c.v
+		case w>>61 <= 0b100 && w>>56 != 0 && starts.from >= len(times) && (width <= maxNarrowWidth || w>>63 == 1):
+			stop := len(times)
+			if step > 0 && maxt < t+int64(stop-i)*step { // The sample after maxt ends the outer loop.
+				stop = min(stop, i+1+int(uint64(maxt-t)/uint64(step)))
+			}
+			var n int
+			if width <= maxNarrowWidth {
+				n, pos, v = decodeNarrow(values[i:stop], b, pos, v, leading, width)
+			} else {
+				n, pos, v = decodeWide(values[i:stop], b, pos, v, leading, width)
+			}
+			for stop = i + n; i < stop; i++ {
+				t += step
+				times[i] = t
+			}
 			continue
 		case w>>60 == 0: // each 0 repeats the step and the value
 			// Take as many as w holds, unless start timestamps come between them.
@@ -251,36 +262,44 @@ func decodeXOR2(times, values []int64, b []byte, starts *xor2Starts, maxt int64)
 	return i, nil
 }
 
-// maxUsualWidth is the widest XOR that one load57 returns along with its prefix.
-const maxUsualWidth = 57 - 3
+// The next two functions decode the values of a run of the usual samples, whose prefix is 0 or 100. They stop before any
+// other, and near the end of b. In decodeXOR2, the position of each sample has to wait for the load of the one before,
+// which takes most of the time. Each avoids that in its own way.
 
-// usualCursor is the state of decodeXOR2 that the usual sample changes: one with the prefix 0 or 100.
-type usualCursor struct {
-	pos uint
-	t   int64
-	v   uint64
+// maxNarrowWidth is the widest window of which one load57 has two samples.
+const maxNarrowWidth = 57/2 - 3
+
+// decodeNarrow decodes several samples for each load, and has no branch on whether a value has changed.
+func decodeNarrow(values []int64, b []byte, pos uint, v uint64, leading, width uint) (n int, _ uint, _ uint64) {
+	window := ^uint64(0) << ((64 - width) % 64) >> (leading % 64)
+	rotation, extra := int(3-leading), 2+width
+	perLoad := int(57 / uint32(3+width))
+	for n < len(values) && pos/8+8 <= uint(len(b)) {
+		w := load57(b, pos)
+		for stop := min(n+perLoad, len(values)); n < stop; n++ {
+			if w >= 0b101<<61 {
+				return n, pos, v
+			}
+			changed := uint64(int64(w) >> 63)
+			v ^= bits.RotateLeft64(w, rotation) & window & changed
+			values[n] = int64(v)
+			size := 1 + extra&uint(changed)
+			w <<= size % 64
+			pos += size
+		}
+	}
+	return n, pos, v
 }
 
-// decode decodes usual samples, and returns their number. It stops before any other, after maxt, and near the end of b.
-// It is apart from decodeXOR2 because that has more variables than the CPU has registers.
-func (c *usualCursor) decode(times, values []int64, b []byte, step, maxt int64, leading, width uint) (n int) {
-	pos, t, v := c.pos, c.t, c.v
+// decodeWide also stops at the prefix 0. A value with that many digits rarely repeats, so the CPU can run ahead.
+func decodeWide(values []int64, b []byte, pos uint, v uint64, leading, width uint) (n int, _ uint, _ uint64) {
 	window := ^uint64(0) << ((64 - width) % 64) >> (leading % 64)
-	values = values[:len(times)]
-	for n < len(times) && pos/8+8 <= uint(len(b)) {
-		w := load57(b, pos)
-		if w>>61 > 0b100 || t > maxt {
-			break
-		}
-		changed := uint64(int64(w) >> 63)
-		v ^= w << 3 >> (leading % 64) & window & changed
-		pos += 1 + (2+width)&uint(changed)
-		t += step
-		times[n], values[n] = t, int64(v)
-		n++
+	for ; n < len(values) && pos/8+10 <= uint(len(b)) && load57(b, pos)>>61 == 0b100; n++ {
+		v ^= load64(b, pos+3) >> (leading % 64) & window
+		values[n] = int64(v)
+		pos += 3 + width
 	}
-	c.pos, c.t, c.v = pos, t, v
-	return n
+	return n, pos, v
 }
 
 // load57 returns at least 57 bits from bit offset pos, aligned to the left.

@@ -18,7 +18,7 @@ type Decoder interface {
 	// Decode is samples.Reader.AppendFloats for a series. It may fail with samples.ErrIrregular.
 	Decode(dst *samples.Floats, ref Ref, mint, maxt int64, limit int) error
 	// Pace is dedup.Pacer.Pace for a series.
-	Pace(ref Ref, mint, maxt int64) (_ dedup.Tail, known bool)
+	Pace(ref Ref, mint int64) (_ *dedup.Tail, maxt int64)
 }
 
 // DecoderOf returns the Decoder of a table, or nil.
@@ -98,9 +98,9 @@ func (s *Stored) Iterator(it chunkenc.Iterator) chunkenc.Iterator {
 }
 
 // Pace implements dedup.Pacer.
-func (s *Stored) Pace(mint, maxt int64) (_ dedup.Tail, known bool) {
+func (s *Stored) Pace(mint int64) (_ *dedup.Tail, maxt int64) {
 	if s.decoder == nil {
-		return dedup.Tail{}, false
+		return nil, 0
 	}
-	return s.decoder.Pace(s.copy.Ref, mint, maxt)
+	return s.decoder.Pace(s.copy.Ref, mint)
 }

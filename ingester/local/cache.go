@@ -61,8 +61,17 @@ type entry struct {
 type cachedSeries struct {
 	name   source.Name
 	chunks []chunkMeta
-	pace   atomic.Pointer[dedup.Tail] // Nil until a query has measured it.
+
+	paceState atomic.Uint32
+	pace      dedup.Tail // The first query that has measured it writes it, between paceClaimed and paceKnown.
 }
+
+// The values of cachedSeries.paceState.
+const (
+	paceUnknown = iota
+	paceClaimed
+	paceKnown
+)
 
 func (s *cachedSeries) size() int64 { return entryBytes + chunkMetaBytes*int64(len(s.chunks)) }
 

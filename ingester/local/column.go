@@ -195,5 +195,23 @@ func (s *selection) readColumn(ctx context.Context, b *blockReader, metric strin
 			return &column{isTooLarge: true}, nil
 		}
 	}
+	all = layOut(all, s.sorted(list{inBlock: all}).order)
 	return &column{order: s.sorted(list{inBlock: all}).order, series: all}, nil
+}
+
+// layOut returns copies of the series that lie in memory in the order in which a scan reads them.
+func layOut(all []*cachedSeries, order *source.Order) []*cachedSeries {
+	numChunks := 0
+	for _, s := range all {
+		numChunks += len(s.chunks)
+	}
+	copies, chunks := make([]cachedSeries, len(all)), make([]chunkMeta, 0, numChunks)
+	sorted := make([]*cachedSeries, len(all))
+	for i := range copies {
+		s := all[order.IndexAt(uint32(i))]
+		chunks = append(chunks, s.chunks...)
+		copies[i] = cachedSeries{name: s.name, chunks: chunks[len(chunks)-len(s.chunks):]}
+		sorted[i] = &copies[i]
+	}
+	return sorted
 }

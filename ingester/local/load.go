@@ -149,33 +149,35 @@ func (s *selection) decodeBlockChunks(q *samples.Sequence, b *blockReader, metas
 	return cmp.Or(err, decodeErr)
 }
 
-// Pace implements source.Decoder. The pace is unknown if the time range exceeds the request, or is spread over several
-// blocks, or over a block and the head.
-func (s *selection) Pace(ref source.Ref, mint, maxt int64) (_ dedup.Tail, known bool) {
-	if mint < s.req.Start || maxt > s.req.End {
-		return dedup.Tail{}, false
-	}
+// Pace implements source.Decoder. It describes the first part of a series that does not end before mint, and holds until
+// the next part may begin.
+func (s *selection) Pace(ref source.Ref, mint int64) (_ *dedup.Tail, maxt int64) {
 	parts := s.partsOf(ref)
-	// The head's oldest sample and the series' newest sample bound the series' samples in the head. A pace may extend
-	// beyond [mint, maxt]: dedup.Pacer only requires that it is measured on samples that include the samples in the range.
-	headOverlaps := parts.inHead != nil && s.view.Times().Min <= maxt && parts.pace.Last >= mint
-	var only *source.Part
+	maxt = s.req.End
+	var first *source.Part
 	for i, p := range parts.inBlocks {
-		if !s.homes[p.Run].block.times.Overlaps(head.Range{Min: mint, Max: maxt}) {
-			continue
+		switch times := s.homes[p.Run].block.times; {
+		case times.Max < mint:
+		case first == nil:
+			first = &parts.inBlocks[i]
+		default:
+			maxt = min(maxt, times.Min-1)
 		}
-		if only != nil || headOverlaps {
-			return dedup.Tail{}, false
-		}
-		only = &parts.inBlocks[i]
+	}
+	// The head's oldest sample and the series' newest sample bound the series' samples in the head.
+	isInHead := parts.inHead != nil && parts.pace.Last >= mint
+	if isInHead && first != nil {
+		maxt = min(maxt, s.view.Times().Min-1)
 	}
 	switch {
-	case headOverlaps:
-		return *parts.pace, true
-	case only != nil:
-		return s.blockPace(s.inBlock(*only))
+	case mint < s.req.Start || mint > maxt:
+		return nil, 0
+	case first != nil:
+		return s.blockPace(s.inBlock(*first)), maxt
+	case isInHead:
+		return parts.pace, maxt
 	default:
-		return dedup.Tail{Pace: dedup.EmptyPace()}, true
+		return dedup.NoSamples, maxt
 	}
 }
 
@@ -188,20 +190,24 @@ func (s *selection) Checksum(ref source.Ref) (checksum uint64, known bool) {
 	return parts.inHead.Checksum(head.Range{Min: s.req.Start, Max: s.req.End})
 }
 
-// blockPace reads the chunks that a block has of a series, unless an earlier query has measured them. It leaves any
-// error to the reading of the samples.
-func (s *selection) blockPace(b *blockReader, series *cachedSeries) (_ dedup.Tail, known bool) {
-	if pace := series.pace.Load(); pace != nil {
-		return *pace, true
+// blockPace reads the chunks that a block has of a series, unless an earlier query has measured them. It returns nil
+// after an error, and leaves that to the reading of the samples.
+func (s *selection) blockPace(b *blockReader, series *cachedSeries) *dedup.Tail {
+	if series.paceState.Load() == paceKnown {
+		return &series.pace
 	}
 	chunks, err := s.appendBlockChunks(nil, b, series.chunks)
 	if err != nil {
-		return dedup.Tail{}, false
+		return nil
 	}
 	pace, err := dedup.MeasurePace(replicas.Merge(chunks, math.MinInt64, math.MaxInt64))
 	if err != nil {
-		return dedup.Tail{}, false
+		return nil
 	}
-	series.pace.Store(new(pace))
-	return pace, true
+	if !series.paceState.CompareAndSwap(paceUnknown, paceClaimed) { // Another query has measured it too.
+		return new(pace)
+	}
+	series.pace = pace
+	series.paceState.Store(paceKnown)
+	return &series.pace
 }

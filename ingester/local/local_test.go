@@ -337,7 +337,8 @@ func TestPace(t *testing.T) {
 	)
 	// step returns the interval at which the series is known to have been scraped in [from, to).
 	step := func(sel *selection, from, to int64) int64 {
-		pace, known := sel.Pace(sel.Refs[0], from, to-1)
+		pace, maxt := sel.Pace(sel.Refs[0], from)
+		known := pace != nil && maxt >= to-1
 		switch {
 		case known && pace.Last < from:
 			return empty
@@ -399,7 +400,7 @@ func (storedReplica) Iterator(chunkenc.Iterator) chunkenc.Iterator {
 // pacedReplica is a storedReplica that implements dedup.Pacer.
 type pacedReplica struct{ storedReplica }
 
-func (r pacedReplica) Pace(mint, maxt int64) (dedup.Tail, bool) { return r.sel.Pace(r.ref, mint, maxt) }
+func (r pacedReplica) Pace(mint int64) (*dedup.Tail, int64) { return r.sel.Pace(r.ref, mint) }
 
 // An instant query at the end of a block depends on the next hour too, which is in the head. Unless something happens
 // in that hour to select the second replica, the query must load only the chunk that has its samples.

@@ -355,14 +355,18 @@ func (r *lazyReplica) HasHistograms() bool {
 }
 
 // Pace asks the source how regularly the series was scraped, which spares decoding it. A source knows neither
-// tombstones nor the other copies, so it must be the only one that can have samples in [mint, maxt].
-func (r *lazyReplica) Pace(mint, maxt int64) (_ dedup.Tail, known bool) {
-	mayBeInBucket := r.inBucket.From <= maxt && mint < r.inBucket.To
-	switch {
-	case !r.isPaced || mayBeInBucket || mint < r.mint || maxt > r.maxt:
-		return dedup.Tail{}, false
-	case r.decoder == nil:
-		return dedup.Tail{Pace: dedup.EmptyPace()}, true
+// tombstones nor the other copies, so it must be the only one that can have samples in that time.
+func (r *lazyReplica) Pace(mint int64) (_ *dedup.Tail, maxt int64) {
+	maxt = r.maxt
+	if mint < r.inBucket.To {
+		maxt = min(maxt, r.inBucket.From-1)
 	}
-	return r.decoder.Pace(r.local, mint, maxt)
+	switch {
+	case !r.isPaced || mint < r.mint || mint > maxt:
+		return nil, 0
+	case r.decoder == nil:
+		return dedup.NoSamples, maxt
+	}
+	pace, paceMaxt := r.decoder.Pace(r.local, mint)
+	return pace, min(maxt, paceMaxt)
 }
