@@ -49,8 +49,10 @@ func (b *outputBuilder) build(dst []replicas.Chunk, copies []source.Copy) ([]rep
 	}
 
 	s := dedup.Series{Replicas: b.replicas, MinTime: out.Start, MaxTime: out.End, Now: out.Now, Up: metric == "up"}
-	if i, ok := s.Sole(); ok {
-		return loadChunks(dst, copies[i], out.Start, out.End)
+	if out.End-out.Start >= minStoredRange {
+		if i, ok := s.Sole(); ok {
+			return loadChunks(dst, copies[i], out.Start, out.End)
+		}
 	}
 	b.floats.Truncate(0)
 	err := s.AppendFloats(&b.floats, out.Start, out.End, samples.All)
@@ -62,6 +64,10 @@ func (b *outputBuilder) build(dst []replicas.Chunk, copies []source.Copy) ([]rep
 	}
 	return append(dst, b.encode()), nil
 }
+
+// minStoredRange is the time, in ms, from which a replica's chunks are sent as they are. That saves encoding them, but
+// those at the ends of the range have further samples.
+const minStoredRange = 30 * 60 * 1000
 
 // maxOutputSamples keeps a chunk below frameBytes, and its count within 16 bits. It covers two hours at one second.
 const maxOutputSamples = 8192
