@@ -10,8 +10,8 @@ import (
 // The first replica is the one with the lowest ID, which wins a tie. It is selected unless something has gone wrong, so
 // this file has the shortcuts that prove that with little or no decoding. None of them changes a result.
 
-// Sole returns the index of a replica whose samples in [MinTime, MaxTime] are the output, if the paces show one.
-func (s *Series) Sole() (replica int, ok bool) {
+// SelectedReplica returns the index of a replica whose samples are all of the output, if the paces show one.
+func (s *Series) SelectedReplica() (replica int, ok bool) {
 	first, from := s.knownFirst()
 	return first, from == math.MinInt64
 }
@@ -115,9 +115,9 @@ func (s *Series) knownFirstIn(paces []knownPace, firstIndex int, start, limit in
 }
 
 // Of two steady replicas, the other can displace the first only by scraping faster, by beginning earlier, or by
-// outlasting it. The next two functions rule that out. The intervals are known only to lie between Shortest and Longest,
-// so each condition takes the bound that is less favorable to the first replica. A false result only means that the
-// samples must be read.
+// outlasting it. The next two functions rule that out. The intervals are known only to lie between Shortest and
+// Longest, so each condition takes the bound that is less favorable to the first replica. A false result only means
+// that the samples must be read.
 
 // leadsAtStart mirrors windowPoints.candidates and windowPoints.birthAfter for the window at start.
 func leadsAtStart(first, other *Tail, start int64) bool {

@@ -75,7 +75,7 @@ func TestPaceChangesNoResult(t *testing.T) {
 	require.Positive(t, needed)
 }
 
-// The shortcut (planner.knownFirstIn) applies unless another replica may be faster, begin earlier or last longer than
+// The shortcut (Series.knownFirstIn) applies unless another replica may be faster, begin earlier or last longer than
 // the first. These replicas begin and end within a few steps of each other, of a full hour and of the present, so that
 // each of those conditions is tested on both sides of its threshold.
 func TestPaceOfNearlySteadyReplicas(t *testing.T) {
@@ -242,7 +242,7 @@ func TestPaceOfWholeLives(t *testing.T) {
 		requireSameInBulk(t, want, withPace)
 		if isOrdinary && mint < min(begin, end) && end < maxt {
 			ordinary++
-			if _, ok := withPace.Sole(); ok {
+			if _, ok := withPace.SelectedReplica(); ok {
 				sole++
 			}
 		}

@@ -155,7 +155,7 @@ func TestPaceKeepsABirthUntilALateSample(t *testing.T) {
 	isSole := func() bool {
 		s := dedup.Series{MaxTime: 9_000_000, Now: 9_000_000}
 		s.Replicas = []dedup.Replica{{ID: "a", Samples: &paced{pace: pace}}, {ID: "b", Samples: &paced{pace: pace}}}
-		_, ok := s.Sole()
+		_, ok := s.SelectedReplica()
 		return ok
 	}
 	require.True(t, isSole())

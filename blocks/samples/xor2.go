@@ -262,9 +262,9 @@ func decodeXOR2(times, values []int64, b []byte, starts *xor2Starts, maxt int64)
 	return i, nil
 }
 
-// The next two functions decode the values of a run of the usual samples, whose prefix is 0 or 100. They stop before any
-// other, and near the end of b. In decodeXOR2, the position of each sample has to wait for the load of the one before,
-// which takes most of the time. Each avoids that in its own way.
+// The next two functions decode the values of a run of the usual samples, whose prefix is 0 or 100. They stop before
+// any other, and near the end of b. In decodeXOR2, the position of each sample has to wait for the load of the one
+// before. Each function avoids that in its own way.
 
 // maxNarrowWidth is the widest window of which one load57 has two samples.
 const maxNarrowWidth = 57/2 - 3

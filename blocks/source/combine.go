@@ -21,17 +21,20 @@ type Combination struct {
 	Refs  []Ref
 	Parts []Part
 
-	kinds     []kind // Those that Refs has, sorted.
+	// Those that Refs has, sorted.
+	metrics   []string
+	kinds     []kind
 	truncated bool
 }
 
 // runCursor is at the next series of a run.
 type runCursor struct {
-	key
-	place *place
+	key   // With the ranks among all runs.
+	index uint32
 	part  Part
-	run   *Run
-	ranks []rank // By the run's own number of a kind.
+
+	run                    *Run
+	metricRanks, kindRanks []uint32 // By the ranks within the run.
 }
 
 // load sets the cursor to the series at c.part, and reports whether there is one.
@@ -39,43 +42,43 @@ func (c *runCursor) load() bool {
 	if int(c.part.At) == len(c.run.Selected) {
 		return false
 	}
-	c.place = &c.run.Order.places[c.run.Selected[c.part.At]]
-	c.key = key{c.place.id, c.ranks[c.place.kind]}
+	p := &c.run.Order.places[c.run.Selected[c.part.At]]
+	c.key, c.index = key{id: p.id, metric: c.metricRanks[p.metric], kind: c.kindRanks[p.kind]}, p.index
 	return true
 }
 
 // Combine sets c to the series of runs whose orders have the given identity. It stops after limit series, unless that
 // is zero.
 func (c *Combination) Combine(runs []Run, identity Identity, limit int) {
+	var metrics []string
 	var kinds []kind
 	var largest, total int
 	for _, r := range runs {
-		kinds = append(kinds, r.Order.kinds...)
+		metrics = unite(metrics, r.Order.metrics, strings.Compare)
+		kinds = unite(kinds, r.Order.kinds, compareKinds)
 		largest = max(largest, len(r.Selected))
 		total += len(r.Selected)
 	}
-	slices.SortFunc(kinds, compareKinds)
-	kinds = slices.CompactFunc(kinds, func(a, b kind) bool { return compareKinds(a, b) == 0 })
-
 	cursors := make([]runCursor, 0, len(runs))
-	for i := range runs {
+	for i, r := range runs {
 		cursor := runCursor{run: &runs[i], part: Part{Run: uint32(i)}}
-		if cursor.ranks = rankKinds(runs[i].Order.kinds, kinds, identity); cursor.load() {
+		cursor.metricRanks, cursor.kindRanks = ranksAmong(metrics, r.Order.metrics), ranksAmong(kinds, r.Order.kinds)
+		if cursor.load() {
 			cursors = append(cursors, cursor)
 		}
 	}
 
 	refs, parts := slices.Grow(c.Refs[:0], largest), slices.Grow(c.Parts[:0], total)
-	isUsed := make([]bool, len(kinds))
+	hasMetric, hasKind := make([]bool, len(metrics)), make([]bool, len(kinds))
 	for len(cursors) > 0 && (limit == 0 || len(refs) < limit) {
 		first := 0 // There are too few runs for a heap.
 		for i := 1; i < len(cursors); i++ {
-			if compareKeys(cursors[i].key, cursors[first].key) < 0 {
+			if compareKeys(&cursors[i].key, &cursors[first].key, identity.IgnoreMetric) < 0 {
 				first = i
 			}
 		}
 		next := cursors[first].key
-		row := cursors[first].run.FirstRow + cursors[first].place.index
+		row := cursors[first].run.FirstRow + cursors[first].index
 		ref := Ref{ID: next.id, Row: row, First: int64(len(parts)), hasNode: kinds[next.kind].hasNode}
 		for i := first; i < len(cursors); i++ {
 			if cursor := &cursors[i]; cursor.key == next {
@@ -88,22 +91,48 @@ func (c *Combination) Combine(runs []Run, identity Identity, limit int) {
 			}
 		}
 		refs = append(refs, ref)
-		isUsed[next.kind] = true
+		hasMetric[next.metric], hasKind[next.kind] = true, true
 	}
+	c.Refs, c.Parts, c.truncated = refs, parts, len(cursors) > 0
+	c.metrics, c.kinds = marked(metrics, hasMetric), marked(kinds, hasKind)
+}
 
-	*c = Combination{Refs: refs, Parts: parts, truncated: len(cursors) > 0}
-	for i, k := range kinds {
-		if isUsed[i] {
-			c.kinds = append(c.kinds, k)
+// unite returns the union of two sorted lists without duplicates, and modifies neither. They are usually equal.
+func unite[T comparable](a, b []T, compare func(a, b T) int) []T {
+	if len(a) == 0 || slices.Equal(a, b) {
+		return b
+	}
+	both := slices.Concat(a, b)
+	slices.SortFunc(both, compare)
+	return slices.Compact(both)
+}
+
+// ranksAmong returns the index in all of each of some values, which are in the same order.
+func ranksAmong[T comparable](all, some []T) []uint32 {
+	ranks := make([]uint32, len(some))
+	var rank uint32
+	for i, value := range some {
+		for all[rank] != value {
+			rank++
+		}
+		ranks[i] = rank
+	}
+	return ranks
+}
+
+func marked[T any](all []T, isMarked []bool) (some []T) {
+	for i, value := range all {
+		if isMarked[i] {
+			some = append(some, value)
 		}
 	}
+	return some
 }
 
 // describe sets what l says about the labels of the series.
 func (c *Combination) describe(l *List) {
 	nameLists := map[string]bool{}
 	for _, k := range c.kinds {
-		l.Info.Metrics = append(l.Info.Metrics, k.metric)
 		l.Replicas = AddHAReplica(l.Replicas, k.haReplica)
 		if list := k.names.Value(); !nameLists[list] {
 			nameLists[list] = true
@@ -111,7 +140,7 @@ func (c *Combination) describe(l *List) {
 			l.Info.Labels = append(l.Info.Labels, names[:len(names)-1]...)
 		}
 	}
-	l.Info.Metrics = slices.Compact(l.Info.Metrics)
+	l.Info.Metrics = c.metrics
 	l.Info.Labels = Union(l.Info.Labels)
 	l.Info.Truncated = c.truncated
 }

@@ -16,42 +16,48 @@ import (
 // it neither keeps them alive nor gives the garbage collector work.
 type Order struct {
 	places     []place  // Sorted by compareKeys.
+	metrics    []string // Sorted.
 	kinds      []kind   // Sorted.
 	kindOf     []uint32 // By index.
 	labelBytes int64
 }
 
 type place struct {
-	id          encoding.ID
-	index, kind uint32
+	key   // Its ranks are indexes into the lists of the Order.
+	index uint32
 }
 
-// kind is what tells stored series with one ID apart. Few series differ in it.
+// kind is what tells the stored series of one metric and ID apart, and what else a List needs. Few series differ in it.
 type kind struct {
-	metric, haReplica string
-	names             unique.Handle[string] // See identified.names.
-	hasNode           bool
+	haReplica string
+	names     unique.Handle[string] // See identified.names.
+	hasNode   bool
 }
 
 func compareKinds(a, b kind) int {
-	if order := cmp.Or(strings.Compare(a.metric, b.metric), strings.Compare(a.haReplica, b.haReplica)); order != 0 {
-		return order
-	}
-	return strings.Compare(a.names.Value(), b.names.Value())
-}
-
-// key is the position of a stored series in a stream. Strings are replaced by their rank.
-type key struct {
-	id encoding.ID
-	rank
-}
-
-// rank stands for a kind among others. Its metric is 0 if the Identity ignores metrics.
-type rank struct{ metric, kind uint32 }
-
-func compareKeys(a, b key) int {
 	switch {
-	case a.metric != b.metric:
+	case a.haReplica != b.haReplica:
+		return strings.Compare(a.haReplica, b.haReplica)
+	case a.names != b.names:
+		return strings.Compare(a.names.Value(), b.names.Value())
+	case a.hasNode == b.hasNode:
+		return 0
+	case a.hasNode:
+		return 1
+	}
+	return -1
+}
+
+// key identifies a stored series. Its metric and its kind are replaced by their ranks.
+type key struct {
+	id           encoding.ID
+	metric, kind uint32
+}
+
+// compareKeys gives the order of a stream.
+func compareKeys(a, b *key, ignoreMetric bool) int {
+	switch {
+	case a.metric != b.metric && (!ignoreMetric || a.id == b.id):
 		return cmp.Compare(a.metric, b.metric)
 	case a.id != b.id:
 		return a.id.Compare(b.id)
@@ -59,52 +65,65 @@ func compareKeys(a, b key) int {
 	return cmp.Compare(a.kind, b.kind)
 }
 
-// rankKinds returns the rank of each of the kinds among all, which must be sorted, distinct, and include them.
-func rankKinds(kinds, all []kind, identity Identity) []rank {
-	ranks := make([]rank, len(kinds))
-	for i, k := range kinds {
-		at, _ := slices.BinarySearchFunc(all, k, compareKinds)
-		ranks[i].kind = uint32(at)
-		if !identity.IgnoreMetric {
-			at, _ = slices.BinarySearchFunc(all, k, func(a, b kind) int { return strings.Compare(a.metric, b.metric) })
-			ranks[i].metric = uint32(at)
+// numbering numbers distinct values as they come.
+type numbering[T comparable] struct {
+	values  []T
+	numbers map[T]uint32
+	last    [2]uint32 // Series usually come in runs, or in those of an HA pair, which saves the lookup.
+}
+
+func (n *numbering[T]) of(value T) uint32 {
+	for _, number := range n.last {
+		if len(n.values) > 0 && n.values[number] == value {
+			return number
 		}
 	}
-	return ranks
+	number, isKnown := n.numbers[value]
+	if !isKnown {
+		if n.numbers == nil {
+			n.numbers = map[T]uint32{}
+		}
+		number = uint32(len(n.values))
+		n.numbers[value] = number
+		n.values = append(n.values, value)
+	}
+	n.last = [2]uint32{number, n.last[0]}
+	return number
+}
+
+// sorted returns the values in order, and the index in that list for each number.
+func (n *numbering[T]) sorted(compare func(a, b T) int) (values []T, ranks []uint32) {
+	values, ranks = slices.Clone(n.values), make([]uint32, len(n.values))
+	slices.SortFunc(values, compare)
+	for rank, value := range values {
+		ranks[n.numbers[value]] = uint32(rank)
+	}
+	return values, ranks
 }
 
 // Order sorts the series with the indexes from 0 to n-1.
 func (i *Identifier) Order(n int, name func(index int) Name) *Order {
 	o := &Order{places: make([]place, n), kindOf: make([]uint32, n)}
-	var kinds []kind
-	numbers := map[kind]uint32{}
-	var number uint32 // Consecutive series are usually of one kind, which saves the lookup.
+	var metrics numbering[string]
+	var kinds numbering[kind]
 	for index := range n {
 		name := name(index)
 		known := i.identify(name)
-		k := kind{metric: name.Metric, haReplica: known.haReplica, names: known.names, hasNode: known.hasNode}
-		if index == 0 || k != kinds[number] {
-			var isKnown bool
-			if number, isKnown = numbers[k]; !isKnown {
-				number = uint32(len(kinds))
-				numbers[k] = number
-				kinds = append(kinds, k)
-			}
-		}
-		o.places[index] = place{id: known.id, index: uint32(index), kind: number}
+		k := kind{haReplica: known.haReplica, names: known.names, hasNode: known.hasNode}
+		o.places[index] = place{key{id: known.id, metric: metrics.of(name.Metric), kind: kinds.of(k)}, uint32(index)}
 		o.labelBytes += int64(name.Set.Key().Len())
 	}
 
-	o.kinds = slices.SortedFunc(slices.Values(kinds), compareKinds)
-	ranks := rankKinds(kinds, o.kinds, i.identity)
-	slices.SortFunc(o.places, func(a, b place) int {
-		return compareKeys(key{a.id, ranks[a.kind]}, key{b.id, ranks[b.kind]})
-	})
-	for at := range o.places {
-		p := &o.places[at]
-		p.kind = ranks[p.kind].kind
-		o.kindOf[p.index] = p.kind
+	var metricRanks, kindRanks []uint32
+	o.metrics, metricRanks = metrics.sorted(strings.Compare)
+	o.kinds, kindRanks = kinds.sorted(compareKinds)
+	for index := range o.places {
+		p := &o.places[index]
+		p.metric, p.kind = metricRanks[p.metric], kindRanks[p.kind]
+		o.kindOf[index] = p.kind
 	}
+	ignoreMetric := i.identity.IgnoreMetric
+	slices.SortFunc(o.places, func(a, b place) int { return compareKeys(&a.key, &b.key, ignoreMetric) })
 	return o
 }
 
@@ -116,7 +135,8 @@ func (o *Order) LabelBytes() int64 { return o.labelBytes }
 
 // MemorySize returns the approximate size of o in bytes.
 func (o *Order) MemorySize() int64 {
-	return int64(len(o.places)*int(unsafe.Sizeof(place{})+4) + len(o.kinds)*int(unsafe.Sizeof(kind{})))
+	const bytesOfKindOf, bytesOfName = 4, 64
+	return int64(len(o.places)*int(unsafe.Sizeof(place{})+bytesOfKindOf) + (len(o.metrics)+len(o.kinds))*bytesOfName)
 }
 
 // IndexAt returns the index of the series at a position in the order.

@@ -8,7 +8,7 @@ import (
 )
 
 // Filter applies matchers to many series. It is not safe for concurrent use.
-type Filter []*filter
+type Filter []*memoMatcher
 
 // NewFilter returns the matchers of the metric name, and a Filter for the others.
 func NewFilter(matchers []*labels.Matcher) (onName []*labels.Matcher, others Filter) {
@@ -16,15 +16,15 @@ func NewFilter(matchers []*labels.Matcher) (onName []*labels.Matcher, others Fil
 		if m.Name == model.MetricNameLabel {
 			onName = append(onName, m)
 		} else {
-			others = append(others, newFilter(m))
+			others = append(others, newMemoMatcher(m))
 		}
 	}
 	return onName, others
 }
 
-// filter applies a matcher to many series. A label such as "status" has few values, so remembering the result for each
-// saves most runs of a regular expression.
-type filter struct {
+// memoMatcher applies a matcher to many series. A label such as "status" has few values, so remembering the result for
+// each saves most runs of a regular expression.
+type memoMatcher struct {
 	matcher *labels.Matcher
 	results map[string]bool // Nil if remembering does not pay.
 }
@@ -32,15 +32,15 @@ type filter struct {
 // maxRemembered is the number of values from which a label is taken to have too many.
 const maxRemembered = 256
 
-func newFilter(m *labels.Matcher) *filter {
+func newMemoMatcher(m *labels.Matcher) *memoMatcher {
 	isRegexp := m.Type == labels.MatchRegexp || m.Type == labels.MatchNotRegexp
 	if !isRegexp {
-		return &filter{matcher: m}
+		return &memoMatcher{matcher: m}
 	}
-	return &filter{matcher: m, results: map[string]bool{}}
+	return &memoMatcher{matcher: m, results: map[string]bool{}}
 }
 
-func (f *filter) matches(value string) bool {
+func (f *memoMatcher) matches(value string) bool {
 	if f.results == nil {
 		return f.matcher.Matches(value)
 	}

@@ -33,25 +33,25 @@ func (v *View) Select(
 	return v.visit(ctx, v.head.index.matching(ctx, matchers), inShard, yield)
 }
 
-// Column lists all series of a metric, including some that may have been removed. It must not be modified.
-type Column struct {
+// MetricSeries lists all series of a metric, including some that may have been removed. It must not be modified.
+type MetricSeries struct {
 	Series []*Series
-	// Version is equal for two columns of one head if the longer begins with the series of the shorter.
-	Version ColumnVersion
+	// Version is equal for two lists of one head only if the longer begins with the series of the shorter.
+	Version ListVersion
 }
 
-// ColumnVersion is the type of Column.Version.
-type ColumnVersion struct{ metric, compactions uint64 }
+// ListVersion is the type of MetricSeries.Version.
+type ListVersion struct{ metric, compactions uint64 }
 
-// Column returns the series that a metric has now. View.Check tells which of them a view has.
-func (h *Head) Column(name string) Column {
+// SeriesOf returns the series that a metric has now. View.Check tells which of them a view has.
+func (h *Head) SeriesOf(name string) MetricSeries {
 	h.index.mu.RLock()
 	defer h.index.mu.RUnlock()
 	m := h.index.metrics[name]
 	if m == nil {
-		return Column{}
+		return MetricSeries{}
 	}
-	return Column{Series: m.series, Version: ColumnVersion{metric: m.id, compactions: m.compactions}}
+	return MetricSeries{Series: m.series, Version: ListVersion{metric: m.id, compactions: m.compactions}}
 }
 
 // MatchingSeries yields the series in memory that satisfy all matchers. Unlike View.Select, it includes those whose

@@ -134,7 +134,9 @@ func (v *View) Decode(q *samples.Sequence, s *Series, mint, maxt int64) error {
 
 // eachChunk calls visit for the chunks of a series that are wanted, all of which overlap times. The data of a chunk is
 // valid only during the call. The open chunk is copied to scratch.
-func (v *View) eachChunk(s *Series, times Range, wants func(Range) bool, scratch *[]byte, visit func(chunk) error) error {
+func (v *View) eachChunk(
+	s *Series, times Range, wants func(Range) bool, scratch *[]byte, visit func(chunk) error,
+) error {
 	// Read memory first. A chunk leaves memory only after its file has been pinned, so none is missed.
 	mem := s.readMemory(times, scratch)
 	for _, f := range v.filesUpTo(mem.filed) {

@@ -21,8 +21,8 @@ var errOutgrown = errors.New("the selection has outgrown its bound")
 
 func (s *selection) isBounded() bool { return s.req.Bound != nil && s.db.BoundBytes > 0 }
 
-// charge counts a series toward the bound, if there is one. A search of the head or of one block stops as soon as it has
-// outgrown the bound by itself.
+// charge counts a series toward the bound, if there is one. A search of the head or of one block stops as soon as it
+// has outgrown the bound by itself.
 func (s *selection) charge(name source.Name) error {
 	if !s.isBounded() || s.quota != nil {
 		return nil
@@ -34,15 +34,16 @@ func (s *selection) charge(name source.Name) error {
 	return nil
 }
 
-// checkBound charges all selected series, each once however many parts it has.
+// checkBound charges all series that have been selected so far, each once however many parts it has.
 func (s *selection) checkBound() error {
 	var atMost int64
 	for _, l := range s.lists {
 		atMost += int64(l.order.Len())*source.QuotaSeriesBytes + l.order.LabelBytes()
 	}
-	if !s.isBounded() || atMost <= s.db.BoundBytes {
+	if !s.isBounded() || s.quota != nil || atMost <= s.db.BoundBytes {
 		return nil
 	}
+	s.Combine(s.runs, s.req.Identity, s.limit)
 	s.charged = 0
 	for _, ref := range s.Refs {
 		if err := s.charge(s.lists.Name(ref.Row)); err != nil {

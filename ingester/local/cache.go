@@ -2,7 +2,7 @@ package local
 
 import (
 	"bytes"
-	"hash/maphash"
+	"context"
 	"runtime"
 	"sync"
 	"sync/atomic"
@@ -29,17 +29,18 @@ import (
 // every lookup a miss as soon as they no longer fit.
 type Cache struct {
 	limit int64
-	// making has the locks under which columns are made, so that the panels of a dashboard make each one once.
-	making [64]sync.Mutex
 
 	mu      sync.RWMutex
 	indexes map[owner]cachedIndex
 	entries int64 // In all indexes.
 	columns map[columnKey]*column
-	sets    map[source.SetKey]*sharedSet
-	bytes   int64
-	hasher  encoding.Hasher
-	labels  []labels.Label // A buffer for hasher.
+	making  map[columnKey]chan struct{} // Each is closed when its column has been made.
+	// columnTurns grows by the number of columns whenever some entries are evicted; see makeRoom.
+	columnTurns int
+	sets        map[source.SetKey]*sharedSet
+	bytes       int64
+	hasher      encoding.Hasher
+	labels      []labels.Label // A buffer for hasher.
 }
 
 // cachedIndex holds the entries of one block.
@@ -82,12 +83,16 @@ type columnKey struct {
 	metric, identity string // See source.Identifier.Key.
 }
 
-// column is immutable.
+// column is immutable, apart from users.
 type column struct {
-	order      *source.Order      // Nil if there are no series.
-	version    head.ColumnVersion // Of a head, which has the series itself.
-	series     []*cachedSeries    // Of a block. They come from Cache.acquire, and are in no cachedIndex.
-	isTooLarge bool               // Only that fact is cached.
+	order       *source.Order    // Nil if there are no series.
+	version     head.ListVersion // Of a head, which has the series itself.
+	series      []*cachedSeries  // Of a block. They come from Cache.acquire, and are in no cachedIndex.
+	seriesBytes int64            // What Cache.acquire has counted for them.
+	isTooLarge  bool             // Only that fact is cached.
+
+	// users counts the open selections that have the column. They would keep it in memory, so it is not evicted.
+	users atomic.Int32
 }
 
 func (c *column) len() int {
@@ -128,6 +133,7 @@ func NewCache(limit int64) *Cache {
 		limit:   limit,
 		indexes: map[owner]cachedIndex{},
 		columns: map[columnKey]*column{},
+		making:  map[columnKey]chan struct{}{},
 		sets:    map[source.SetKey]*sharedSet{},
 	}
 }
@@ -168,8 +174,8 @@ func (c *Cache) add(o owner, ref storage.SeriesRef, encoded series.LabelBytes, c
 	return e
 }
 
-// acquire is like add for a series of a column, and also returns the bytes that it has taken. It returns nil if there is
-// no room. The series must be passed to release, or be cached with its column.
+// acquire is like add for a series of a column, and also returns the bytes that it has taken. It returns nil if there
+// is no room. The series must be passed to release, or be cached with its column.
 func (c *Cache) acquire(encoded series.LabelBytes, chunks []chunkMeta) (_ *cachedSeries, bytes int64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -189,46 +195,76 @@ func (c *Cache) release(all []*cachedSeries) {
 	}
 }
 
-// maxColumnBytes keeps one column from displacing all else.
+// maxColumnBytes keeps the columns of one request from displacing all else.
 func (c *Cache) maxColumnBytes() int64 { return c.limit / 2 }
 
-// column returns the cached column if isUsable accepts it, which also gets nil for none. Otherwise it returns the result
-// of create, and caches that unless it is nil. A block must be open.
-func (c *Cache) column(key columnKey, isUsable func(*column) bool, create func() (*column, error)) (*column, error) {
-	cached := func() *column {
-		c.mu.RLock()
-		defer c.mu.RUnlock()
-		return c.columns[key]
+// column returns the cached column if isUsable accepts it, which also gets nil for none. Otherwise it returns the
+// result of create, and caches that unless it is nil. The panels of a dashboard ask at the same time, so it waits for a
+// call of create that is under way. The caller must count itself out of column.users. A block must be open.
+func (c *Cache) column(
+	ctx context.Context, key columnKey, isUsable func(*column) bool, create func() (*column, error),
+) (created *column, _ error) {
+	for {
+		c.mu.Lock()
+		found, made := c.columns[key], c.making[key]
+		isFound := isUsable(found)
+		if isFound {
+			found.users.Add(1)
+		} else if made == nil {
+			c.making[key] = make(chan struct{})
+		}
+		c.mu.Unlock()
+		if isFound {
+			return found, nil
+		}
+		if made == nil {
+			break
+		}
+		select {
+		case <-made:
+		case <-ctx.Done():
+			return nil, ctx.Err()
+		}
 	}
-	if found := cached(); isUsable(found) {
-		return found, nil
-	}
-	making := &c.making[maphash.Comparable(columnSeed, key)%uint64(len(c.making))]
-	making.Lock()
-	defer making.Unlock()
-	if found := cached(); isUsable(found) {
-		return found, nil
-	}
-	created, err := create()
-	if created == nil {
-		return nil, err
-	}
+	defer func() { c.finishColumn(key, created) }()
+	return create()
+}
 
+// finishColumn caches a column unless it is nil, and wakes the requests that wait for it.
+func (c *Cache) finishColumn(key columnKey, created *column) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	close(c.making[key])
+	delete(c.making, key)
+	if created == nil {
+		return
+	}
 	if key.block != (owner{}) {
 		c.indexOf(key.block)
 	}
 	c.evictColumn(key)
+	created.users.Add(1)
+	c.columns[key] = created
 	c.bytes += created.size()
 	c.makeRoom()
-	c.columns[key] = created
-	return created, nil
 }
 
-var columnSeed = maphash.MakeSeed()
+// remove drops all that is cached of a block. The runtime calls it once the block has been garbage collected.
+func (c *Cache) remove(o owner) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for ref := range c.indexes[o] {
+		c.evict(c.indexes[o], ref)
+	}
+	delete(c.indexes, o)
+	for key := range c.columns {
+		if key.block == o {
+			c.evictColumn(key)
+		}
+	}
+}
 
-// The methods below require c.mu, except for remove.
+// The methods below require c.mu.
 
 // indexOf returns the entries of a block, and sees to it that all of the block is removed with it.
 func (c *Cache) indexOf(o owner) cachedIndex {
@@ -274,30 +310,38 @@ func (c *Cache) addSet(encoded series.LabelBytes) *sharedSet {
 	return set
 }
 
+// evictionRounds is the number of rounds of makeRoom after which an entry or a column can expect to be evicted.
+const evictionRounds = 256
+
 // makeRoom evicts at random while the cache is full, and reports whether that was enough. It relies on the random order
-// of maps. Columns save more, so they may displace single entries, but not the last of those.
+// of maps.
 func (c *Cache) makeRoom() (ok bool) {
-	const entryShare = 8 // The inverse of the share of the cache that is left to entries.
 	for c.bytes > max(0, c.limit) {
-		switch {
-		case len(c.columns) > 0 && c.entries*entryBytes <= c.limit/entryShare:
-			for key := range c.columns {
-				c.evictColumn(key)
-				break
-			}
-		case c.entries > 0:
-			c.evictSomeEntries()
-		default:
+		if c.entries == 0 && !c.evictUnusedColumn() {
 			return false
+		}
+		c.evictSomeEntries()
+		for c.columnTurns += len(c.columns); c.columnTurns >= evictionRounds; c.columnTurns -= evictionRounds {
+			c.evictUnusedColumn()
 		}
 	}
 	return true
 }
 
+func (c *Cache) evictUnusedColumn() (found bool) {
+	for key, column := range c.columns {
+		if column.users.Load() == 0 {
+			c.evictColumn(key)
+			return true
+		}
+	}
+	return false
+}
+
 // evictSomeEntries evicts a small part of each index, and at least one entry of each that has any.
 func (c *Cache) evictSomeEntries() {
 	for _, index := range c.indexes {
-		keep := len(index) * 255 / 256
+		keep := len(index) * (evictionRounds - 1) / evictionRounds
 		for ref := range index {
 			if len(index) == keep {
 				break
@@ -320,20 +364,5 @@ func (c *Cache) evictColumn(key columnKey) {
 		}
 		c.bytes -= evicted.size()
 		delete(c.columns, key)
-	}
-}
-
-// remove drops all that is cached of a block. The runtime calls it once the block has been garbage collected.
-func (c *Cache) remove(o owner) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	for ref := range c.indexes[o] {
-		c.evict(c.indexes[o], ref)
-	}
-	delete(c.indexes, o)
-	for key := range c.columns {
-		if key.block == o {
-			c.evictColumn(key)
-		}
 	}
 }

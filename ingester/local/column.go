@@ -1,7 +1,6 @@
 package local
 
 import (
-	"cmp"
 	"context"
 	"math"
 	"slices"
@@ -20,13 +19,13 @@ import (
 // The Cache therefore keeps columns in order, and a request that selects a good share of one only filters it.
 //
 // A column knows nothing about samples, so no write outdates it. A block's never changes. The head only appends to its
-// own, until a cut changes head.Column.Version.
+// own, until a cut changes head.MetricSeries.Version.
 
 const (
 	// minColumn is the number of series up to which a search of the index is cheap enough.
 	minColumn = 512
-	// columnShare is how many series of a column can be filtered in the time that it takes to find and sort one.
-	columnShare = 8
+	// filteredPerFound is how many series of a column can be filtered in the time that it takes to find and sort one.
+	filteredPerFound = 8
 	// maxColumns is the most metrics that a request selects from columns. It covers a metric and its aliases.
 	maxColumns = 8
 )
@@ -44,7 +43,7 @@ func (c *columnSelector) matches(name source.Name) bool {
 
 // candidateColumns returns the columns that contain all selected series, and the number of the head's series from which
 // the request should select from them. That may be 0, or else math.MaxInt if it never should.
-func (s *selection) candidateColumns() (columns []columnSelector, many int) {
+func (s *selection) candidateColumns() (columns []columnSelector, threshold int) {
 	if s.limit > 0 || s.quota != nil {
 		return nil, math.MaxInt
 	}
@@ -72,19 +71,19 @@ func (s *selection) candidateColumns() (columns []columnSelector, many int) {
 
 	var total, certain int
 	for _, c := range columns {
-		n := len(s.db.Head.Column(c.metric).Series)
+		n := len(s.db.Head.SeriesOf(c.metric).Series)
 		total += n
 		if c.matchesAll {
 			certain += n
 		}
 	}
-	switch many = max(minColumn, total/columnShare); {
+	switch threshold = max(minColumn, total/filteredPerFound); {
 	case total > s.maxColumn():
 		return nil, math.MaxInt
-	case certain >= many:
+	case certain >= threshold:
 		return columns, 0
 	}
-	return columns, many
+	return columns, threshold
 }
 
 // maxColumn returns the most series that are worth putting in order. A flood of them is left to a search, which stops
@@ -107,7 +106,11 @@ func (s *selection) addHeadColumns(ctx context.Context) error {
 		return nil
 	}
 	for i := range s.columns {
-		for _, l := range s.headColumn(s.columns[i].metric) {
+		both, err := s.headColumn(ctx, s.columns[i].metric)
+		if err != nil {
+			return err
+		}
+		for _, l := range both {
 			if err := s.addList(ctx, l, nil, &s.columns[i]); err != nil {
 				return err
 			}
@@ -116,26 +119,54 @@ func (s *selection) addHeadColumns(ctx context.Context) error {
 	return nil
 }
 
-// maxNewShare is the inverse of the share of new series at which a column of the head is sorted again.
-const maxNewShare = 16
+// knownPerNew is how many series a column of the head must have for each newer one, or else it is sorted again.
+const knownPerNew = 16
 
 // headColumn returns the series of a metric in two lists: those that the cache has in order, and those that are newer.
-func (s *selection) headColumn(metric string) [2]list {
-	if len(s.db.Head.Column(metric).Series) == 0 { // As for most aliases.
-		return [2]list{}
+func (s *selection) headColumn(ctx context.Context, metric string) ([]list, error) {
+	current := s.db.Head.SeriesOf(metric)
+	if len(current.Series) == 0 { // As for most aliases.
+		return nil, nil
 	}
 	key := s.columnKey(metric)
 	key.head = weak.Make(s.db.Head)
-	var current head.Column
 	isUsable := func(c *column) bool {
-		current = s.db.Head.Column(metric) // After the cache's, so that it is not the shorter one.
-		return c != nil && c.version == current.Version && len(current.Series)-c.len() <= c.len()/maxNewShare
+		return c != nil && c.version == current.Version && len(current.Series)-c.len() <= c.len()/knownPerNew
 	}
-	c, _ := s.db.Cache.column(key, isUsable, func() (*column, error) {
+	c, err := s.holdColumn(ctx, key, isUsable, func() (*column, error) {
 		return &column{order: s.sorted(list{inHead: current.Series}).order, version: current.Version}, nil
 	})
+	if err != nil {
+		return nil, err
+	}
+	if c.len() > len(current.Series) { // Another request has seen more series.
+		if current = s.db.Head.SeriesOf(metric); current.Version != c.version {
+			return []list{s.sorted(list{inHead: current.Series})}, nil
+		}
+	}
 	known, newer := current.Series[:c.len()], current.Series[c.len():]
-	return [2]list{{order: c.order, inHead: known}, s.sorted(list{inHead: newer})}
+	return []list{{order: c.order, inHead: known}, s.sorted(list{inHead: newer})}, nil
+}
+
+// holdColumn is Cache.column for a column that stays cached until the selection is closed.
+func (s *selection) holdColumn(
+	ctx context.Context, key columnKey, isUsable func(*column) bool, create func() (*column, error),
+) (*column, error) {
+	c, err := s.db.Cache.column(ctx, key, isUsable, create)
+	if c != nil {
+		s.held = append(s.held, c)
+	}
+	return c, err
+}
+
+// room returns the most series that a further column of a block may have. If the columns of a request took more than a
+// part of the cache, they would displace each other, and be decoded again by each request.
+func (s *selection) room() int {
+	free := s.db.Cache.maxColumnBytes()
+	for _, c := range s.held {
+		free -= c.size() + c.seriesBytes
+	}
+	return min(s.maxColumn(), int(max(0, free)/blockSeriesBytes))
 }
 
 // addBlockColumns adds the selected series of a block, unless the request has no columns or they are too large.
@@ -145,8 +176,12 @@ func (s *selection) addBlockColumns(ctx context.Context, b *blockReader) (isAdde
 		key := s.columnKey(selector.metric)
 		key.block = b.owner
 		exists := func(c *column) bool { return c != nil }
-		c, err := s.db.Cache.column(key, exists, func() (*column, error) { return s.readColumn(ctx, b, selector.metric) })
-		if err != nil || c == nil || c.isTooLarge || c.len() > s.maxColumn() {
+		room := s.room()
+		c, err := s.holdColumn(ctx, key, exists, func() (*column, error) {
+			// A dashboard may cancel each request sooner than this takes, and would then never get an answer.
+			return s.readColumn(context.WithoutCancel(ctx), b, selector.metric, room)
+		})
+		if err != nil || c == nil || c.isTooLarge || c.len() > room {
 			return false, err
 		}
 		all = append(all, list{order: c.order, inBlock: c.series})
@@ -160,14 +195,14 @@ func (s *selection) addBlockColumns(ctx context.Context, b *blockReader) (isAdde
 }
 
 // readColumn decodes all series of a metric in a block, at the expense of the cache and not of the request. It returns
-// nil if the request should not wait for that many, or if other columns that are being read leave no room.
-func (s *selection) readColumn(ctx context.Context, b *blockReader, metric string) (c *column, _ error) {
+// nil if there are more than limit, or if the columns of other requests leave no room.
+func (s *selection) readColumn(ctx context.Context, b *blockReader, metric string, limit int) (c *column, _ error) {
 	postings, err := b.index.Postings(ctx, model.MetricNameLabel, metric)
 	if err != nil {
 		return nil, err
 	}
-	refs := take(nil, postings, s.maxColumn()+1)
-	if postings.Err() != nil || len(refs) > s.maxColumn() {
+	refs := take(nil, postings, limit+1)
+	if postings.Err() != nil || len(refs) > limit {
 		return nil, postings.Err()
 	}
 
@@ -180,8 +215,8 @@ func (s *selection) readColumn(ctx context.Context, b *blockReader, metric strin
 	var total int64
 	for _, ref := range refs {
 		metas, err := s.decode(b, ref)
-		if err != nil || ctx.Err() != nil {
-			return nil, cmp.Or(err, ctx.Err())
+		if err != nil {
+			return nil, err
 		}
 		if len(metas) == 0 {
 			continue
@@ -196,7 +231,7 @@ func (s *selection) readColumn(ctx context.Context, b *blockReader, metric strin
 		}
 	}
 	all = layOut(all, s.sorted(list{inBlock: all}).order)
-	return &column{order: s.sorted(list{inBlock: all}).order, series: all}, nil
+	return &column{order: s.sorted(list{inBlock: all}).order, series: all, seriesBytes: total}, nil
 }
 
 // layOut returns copies of the series that lie in memory in the order in which a scan reads them.

@@ -156,6 +156,61 @@ func TestColumnsKeepTheOrderOfAStream(t *testing.T) {
 	}
 }
 
+// A digest read selects again for each share, and skips the series whose groups it does not recognize.
+func TestGroupsDoNotDependOnOtherSeries(t *testing.T) {
+	db := openEmptyDB(t)
+	var all []series.LabelBytes
+	for i := range 100 {
+		host := []string{"localhost", fmt.Sprint("n", i)}[i%2] // The label names are the same.
+		all = append(all, series.FromStrings("Hostname", host, "__name__", "temp", "instance", fmt.Sprint("i", i)))
+	}
+	db.scrape(0, all...)
+	groupsOf := func(selector string, groups map[encoding.ID]source.Group) {
+		req := fleetRequest(t, selector, head.Range{Max: hour})
+		sel, err := db.source(NewCache(0)).Scan(t.Context(), req)
+		require.NoError(t, err)
+		defer sel.Close()
+		for join := source.NewJoin(sel.Streams(t.Context(), source.IDRange{})); join.Next(); {
+			c := join.Copies[0]
+			groups[c.ID] = source.NewGrouper(req).Of(c.Table, c.Ref)
+		}
+	}
+	together, apart := map[encoding.ID]source.Group{}, map[encoding.ID]source.Group{}
+	groupsOf(`temp`, together)
+	groupsOf(`temp{Hostname="localhost"}`, apart)
+	groupsOf(`temp{Hostname!="localhost"}`, apart)
+	require.Len(t, together, len(all))
+	require.Equal(t, apart, together)
+}
+
+// A request keeps its columns in memory, so they must stay within the cache, and not displace each other.
+func TestRequestHoldsOnlyColumnsThatFit(t *testing.T) {
+	db := openEmptyDB(t)
+	for at := int64(0); at <= 12*hour; at += 2 * hour {
+		db.scrapeFleet(at)
+	}
+	db.cut(12 * hour)
+	cache := NewCache(6 << 20)
+	src := db.source(cache)
+	req := fleetRequest(t, `temp{cluster="1"}`, head.Range{Max: 13 * hour})
+	open := func() *selection {
+		sel := src.newSelection(t.Context(), req)
+		t.Cleanup(sel.close)
+		require.NoError(t, sel.find(t.Context()))
+		return sel
+	}
+	first := open()
+	require.Greater(t, len(first.held), 1)
+	require.Less(t, len(first.held), len(first.blocks))
+	require.Nil(t, open().encoded, "the second request decodes nothing")
+
+	cache.mu.Lock()
+	defer cache.mu.Unlock()
+	cache.limit = 0
+	require.False(t, cache.makeRoom())
+	require.Len(t, cache.columns, len(first.held))
+}
+
 // The bound counts a series once, however many blocks have it.
 func TestBoundCountsColumns(t *testing.T) {
 	db := openEmptyDB(t)

@@ -106,9 +106,10 @@ func (s *selection) Extent(ref source.Ref) (mint, maxt int64) {
 	return mint, maxt
 }
 
-// Decode implements source.Decoder. It leaves out samples that are newer than the series was when it was selected.
+// Decode implements source.Decoder.
 func (s *selection) Decode(dst *samples.Floats, ref source.Ref, mint, maxt int64, limit int) error {
-	mint, maxt = max(mint, s.req.Start), min(maxt, s.req.End)
+	_, last := s.Extent(ref) // It spares searching later files for a series that has ended.
+	mint, maxt = max(mint, s.req.Start), min(maxt, s.req.End, last)
 	q := samples.NewSequence(dst, mint, maxt, limit)
 	parts := s.partsOf(ref)
 	for _, p := range parts.inBlocks {
@@ -122,7 +123,7 @@ func (s *selection) Decode(dst *samples.Floats, ref source.Ref, mint, maxt int64
 	if parts.inHead == nil || !q.Wants(s.view.Times().Min, parts.pace.Last) {
 		return nil
 	}
-	return s.view.Decode(&q, parts.inHead, mint, min(maxt, parts.pace.Last))
+	return s.view.Decode(&q, parts.inHead, mint, maxt)
 }
 
 // decodeBlockChunks passes q the chunks that it wants.
@@ -149,8 +150,8 @@ func (s *selection) decodeBlockChunks(q *samples.Sequence, b *blockReader, metas
 	return cmp.Or(err, decodeErr)
 }
 
-// Pace implements source.Decoder. It describes the first part of a series that does not end before mint, and holds until
-// the next part may begin.
+// Pace implements source.Decoder. It describes the first part of a series that does not end before mint, and holds
+// until the next part may begin.
 func (s *selection) Pace(ref source.Ref, mint int64) (_ *dedup.Tail, maxt int64) {
 	parts := s.partsOf(ref)
 	maxt = s.req.End

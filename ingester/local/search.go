@@ -152,8 +152,8 @@ func (s *selection) selectCandidate(
 	return e.cachedSeries, nil
 }
 
-// decode reads the entry of a series from the index, and returns its chunks. Unless there are none, it leaves the labels
-// in s.encoded.
+// decode reads the entry of a series from the index, and returns its chunks. Unless there are none, it leaves the
+// labels in s.encoded.
 func (s *selection) decode(b *blockReader, ref storage.SeriesRef) ([]chunkMeta, error) {
 	metas, err := s.readChunkMetas(b, ref)
 	if err != nil || len(metas) == 0 {

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"slices"
 	"sync"
 
 	"github.com/prometheus/prometheus/model/labels"
@@ -23,8 +22,8 @@ import (
 // source.Decoder and source.Checksummer.
 //
 // The head and each block contribute sorted lists of series, from which the request selects. A list is made for the
-// request from the index, or else is a cached column with all series of a metric; see column.go. Merging the lists joins
-// the parts of each series, and leaves the series in the order of a stream.
+// request from the index, or else is a cached column with all series of a metric; see column.go. Merging the lists
+// joins the parts of each series, and leaves the series in the order of a stream.
 type selection struct {
 	db         DB
 	req        source.Request
@@ -43,7 +42,8 @@ type selection struct {
 
 	*buffers
 	columns   []columnSelector // Nil unless the request selects from columns.
-	limit     int              // The maximum number of series, or 0 for no limit.
+	held      []*column
+	limit     int // The maximum number of series, or 0 for no limit.
 	truncated bool
 
 	// See bound.go.
@@ -137,6 +137,9 @@ func (s *selection) close() {
 		b.close()
 	}
 	s.view.Close()
+	for _, c := range s.held {
+		c.users.Add(-1)
+	}
 	allBuffers.Put(s.buffers)
 	s.buffers, s.runs, s.homes = nil, nil, nil
 	s.budget.Release(s.reserved)
@@ -151,18 +154,15 @@ func (s *selection) find(ctx context.Context) error {
 	if err := s.openBlocks(ctx); err != nil {
 		return err
 	}
-	if err := s.findInBlocks(ctx); err != nil {
-		return err
-	}
-	return s.checkBound()
+	return s.findInBlocks(ctx)
 }
 
 // errMany ends a search of the head's index that has found a large share of its columns.
 var errMany = errors.New("the request selects many series")
 
 func (s *selection) findInHead(ctx context.Context) error {
-	columns, many := s.candidateColumns()
-	found, err := s.searchHead(ctx, many)
+	columns, threshold := s.candidateColumns()
+	found, err := s.searchHead(ctx, threshold)
 	if errors.Is(err, errMany) {
 		s.columns = columns
 		return s.addHeadColumns(ctx)
@@ -173,9 +173,9 @@ func (s *selection) findInHead(ctx context.Context) error {
 	return s.addList(ctx, s.sorted(list{inHead: found}), nil, nil)
 }
 
-// searchHead returns the selected series of the head. It fails with errMany instead of returning that many.
-func (s *selection) searchHead(ctx context.Context, many int) (found []*head.Series, _ error) {
-	if many == 0 {
+// searchHead returns the selected series of the head. It fails with errMany if they reach the threshold.
+func (s *selection) searchHead(ctx context.Context, threshold int) (found []*head.Series, _ error) {
+	if threshold == 0 {
 		return nil, errMany
 	}
 	var stop error
@@ -188,7 +188,7 @@ func (s *selection) searchHead(ctx context.Context, many int) (found []*head.Ser
 		stop = s.charge(series.Name())
 		switch {
 		case stop != nil:
-		case len(found) == many:
+		case len(found) == threshold:
 			stop = errMany
 		case len(found)%batchSize == 0:
 			stop = s.reserve(batchSize * headSeriesBytes)
@@ -222,11 +222,17 @@ func (s *selection) selectInHead(ctx context.Context, add func(*head.Series) boo
 
 // findInBlocks adds the series of the open blocks, and then joins the parts of all series.
 func (s *selection) findInBlocks(ctx context.Context) error {
+	if err := s.checkBound(); err != nil {
+		return err
+	}
 	for _, b := range s.blocks {
 		if s.truncated {
 			break
 		}
 		if err := s.db.readBlock(b, func() error { return s.findInBlock(ctx, b) }); err != nil {
+			return err
+		}
+		if err := s.checkBound(); err != nil {
 			return err
 		}
 	}
@@ -259,7 +265,7 @@ func (s *selection) addList(ctx context.Context, l list, b *blockReader, column 
 	if l.order == nil {
 		return nil
 	}
-	selected, paces := slices.Grow(s.selected, l.order.Len()), slices.Grow(s.paces, len(l.inHead))
+	selected, paces := s.selected, s.paces
 	isWholeBlock := b != nil && s.req.Start <= b.times.Min && b.times.Max <= s.req.End
 	for position, index := range l.order.InShards(&s.req) {
 		if position%batchSize == 0 && ctx.Err() != nil {

@@ -50,7 +50,7 @@ func (b *outputBuilder) build(dst []replicas.Chunk, copies []source.Copy) ([]rep
 
 	s := dedup.Series{Replicas: b.replicas, MinTime: out.Start, MaxTime: out.End, Now: out.Now, Up: metric == "up"}
 	if out.End-out.Start >= minStoredRange {
-		if i, ok := s.Sole(); ok {
+		if i, ok := s.SelectedReplica(); ok {
 			return loadChunks(dst, copies[i], out.Start, out.End)
 		}
 	}

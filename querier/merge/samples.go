@@ -164,8 +164,8 @@ func (m *mergedCopies) ObserveTie(t int64) {
 	m.rules.OnTie(stream.Labels{Name: table.Get(row, model.MetricNameLabel), Table: table, Row: row}, t)
 }
 
-// localCopy returns the index of the only copy that is not in the bucket, if that is in this process, or else -1. Such a
-// copy is decoded where it lies. Those of several ingesters are loaded, so that identical chunks are decoded once.
+// localCopy returns the index of the only copy that is not in the bucket, if that is in this process, or else -1.
+// Such a copy is decoded where it lies. Those of several ingesters are loaded, to decode identical chunks only once.
 func localCopy(copies []source.Copy) int {
 	local := -1
 	for i := range copies {

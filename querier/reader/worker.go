@@ -54,16 +54,19 @@ type worker struct {
 	reserved  int64 // bytes of the buffers
 }
 
-// minSkippedTime is the shortest time between two ranges, in ms, for which skipping the samples is faster than decoding
-// them. It lets a read of the head leave out whole chunks.
-const minSkippedTime = 15 * 60 * 1000
+// The shortest times between two ranges, in ms, for which skipping the samples is faster than decoding them. A read of
+// an ingester can leave out whole chunks of a quarter hour. In a Parquet file, each range takes a read of its own.
+const (
+	minSkippedInChunks = 15 * 60 * 1000
+	minSkippedInFiles  = 30 * 60 * 1000
+)
 
 func newWorker(ctx context.Context, rd *Reader) *worker {
 	w := &worker{ctx: ctx, reader: rd, needsCounts: rd.needsCounts()}
 	w.mint, w.maxt = rd.Bounds()
 	// Spans that are left at their zero value contain all timestamps, so nothing is skipped.
 	if rd.mode != readDistributions { // Distributions widen the ranges.
-		w.needed = rd.Inner().Spans().IfApartBy(minSkippedTime)
+		w.needed = rd.Inner().Spans().IfApartBy(minSkippedInChunks)
 	}
 	if rd.mode != readDistributions && !rd.coarse { // In a coarse scan, ranges are not aligned with the aggregates.
 		w.ranges = rd.Inner().Spans()
@@ -293,6 +296,9 @@ func (w *worker) appendMerged(period []source.Copy) error {
 	w.floats.Values = s.Values
 	w.floats.Starts = w.floats.Starts[:0]
 	w.floats.Needed = w.needed
+	if slices.ContainsFunc(period, func(c source.Copy) bool { return merge.Columns(c) != nil }) {
+		w.floats.Needed = w.needed.IfApartBy(minSkippedInFiles)
+	}
 	mint, maxt := w.reader.set.Bounds(period[0])
 	if err := samples.Append(&w.floats, merged, mint, maxt, samples.All); err != nil {
 		return err
@@ -320,7 +326,8 @@ func (w *worker) appendColumns(period []source.Copy) error {
 		if w.valuesOnly && c.Inside {
 			s.Values, err = cursor.Values(c.Ref, s.Values)
 		} else {
-			s.Times, s.Values, err = cursor.SamplesIn(w.needed, c.Ref, w.mint, w.maxt, s.Times, s.Values)
+			needed := w.needed.IfApartBy(minSkippedInFiles)
+			s.Times, s.Values, err = cursor.SamplesIn(needed, c.Ref, w.mint, w.maxt, s.Times, s.Values)
 		}
 		if err != nil {
 			return err
