@@ -97,9 +97,17 @@ var planners = sync.Pool{New: func() any { return &planner{} }}
 // AppendFloats implements samples.Reader for the deduplicated samples.
 func (s Series) AppendFloats(dst *samples.Floats, mint, maxt int64, _ int) error {
 	s.MinTime, s.MaxTime = max(s.MinTime, mint), min(s.MaxTime, maxt)
-	first, firstFrom := s.knownFirst()
-	if firstFrom == math.MinInt64 {
-		return samples.Append(dst, s.Replicas[first].Samples, s.MinTime, s.MaxTime, samples.All)
+	known := s.knownOutput()
+	if known.isAll() {
+		return samples.Append(dst, s.Replicas[known.replica].Samples, s.MinTime, s.MaxTime, samples.All)
+	}
+	// Planning starts a window before the first unknown one, because a switch reaches back into that.
+	if plannedFrom := max(known.until, earliest) - window; plannedFrom > s.MinTime {
+		err := samples.Append(dst, s.Replicas[known.replica].Samples, s.MinTime, plannedFrom-1, samples.All)
+		if err != nil {
+			return err
+		}
+		s.MinTime = plannedFrom
 	}
 
 	p := planners.Get().(*planner)
@@ -109,7 +117,7 @@ func (s Series) AppendFloats(dst *samples.Floats, mint, maxt int64, _ int) error
 		}
 		planners.Put(p)
 	}()
-	runs, err := p.plan(s, firstFrom, dst.Needed)
+	runs, err := p.plan(s, known, dst.Needed)
 	if err != nil {
 		return err
 	}
@@ -144,7 +152,7 @@ type planner struct {
 	now        int64
 	mint, maxt int64 // the plannedRange
 	readMaxt   int64 // the end of the ReadRange
-	firstFrom  int64 // see Series.knownFirst
+	firstFrom  int64 // see knownOutput.from
 
 	win   windowPoints
 	runs  []run
@@ -155,7 +163,7 @@ type planner struct {
 // and have their values at the needed timestamps. The result is valid until the next call.
 //
 // Selecting runs takes only timestamps and stale markers, so other values are read only to switch between replicas.
-func (p *planner) plan(in Series, firstFrom int64, needed samples.Spans) ([]run, error) {
+func (p *planner) plan(in Series, known knownOutput, needed samples.Spans) ([]run, error) {
 	n := len(in.Replicas)
 	p.replicas = slices.Grow(p.replicas[:0], n)[:n]
 	p.win.points = slices.Grow(p.win.points[:0], n)[:n]
@@ -164,7 +172,7 @@ func (p *planner) plan(in Series, firstFrom int64, needed samples.Spans) ([]run,
 	}
 	slices.SortFunc(p.replicas, func(a, b replica) int { return cmp.Compare(a.ID, b.ID) })
 	p.now = in.Now
-	p.firstFrom = firstFrom
+	p.firstFrom = known.from
 	p.runs = p.runs[:0]
 	p.final = 0
 	p.mint, p.maxt = plannedRange(in.MinTime, in.MaxTime, in.Now)
@@ -173,8 +181,9 @@ func (p *planner) plan(in Series, firstFrom int64, needed samples.Spans) ([]run,
 	if in.MinTime > in.MaxTime || n == 0 {
 		return nil, nil
 	}
-	if firstFrom == math.MinInt64 {
-		return p.planFirst(in.MinTime, in.MaxTime, needed)
+	if known.isAll() {
+		selected := slices.IndexFunc(p.replicas, func(r replica) bool { return r.ID == in.Replicas[known.replica].ID })
+		return p.planOnly(selected, in.MinTime, in.MaxTime, needed)
 	}
 
 	if err := p.loadValues(0, p.mint, needed); err != nil { // the first replica is selected unless it has gaps

@@ -12,46 +12,75 @@ import (
 
 // SelectedReplica returns the index of a replica whose samples are all of the output, if the paces show one.
 func (s *Series) SelectedReplica() (replica int, ok bool) {
-	first, from := s.knownFirst()
-	return first, from == math.MinInt64
+	known := s.knownOutput()
+	return known.replica, known.isAll()
 }
 
-// maxKnownWindows limits the search of knownFirst, because a range may have any length. Older samples have left the
+// knownOutput says in which windows the paces show that the output is one replica: those before until, and those from
+// from on. Unless that is all of them, the replica is the first.
+type knownOutput struct {
+	replica     int
+	until, from int64
+}
+
+func (k knownOutput) isAll() bool { return k.from == math.MinInt64 }
+
+// maxKnownWindows limits the search of Series.knownOutput, because a range may have any length. Older samples have left the
 // ingesters, which alone know paces.
 const maxKnownWindows = 48
 
-// knownFirst returns the index of the first replica, and the start of the window from which the paces show that it is
-// the output. That is math.MinInt64 if they do throughout, and later than all windows if they show nothing.
-func (s *Series) knownFirst() (first int, from int64) {
+func (s *Series) knownOutput() knownOutput {
 	if len(s.Replicas) == 0 {
-		return 0, math.MaxInt64
+		return knownOutput{until: math.MinInt64, from: math.MaxInt64}
 	}
+	first := 0
 	for i := range s.Replicas {
 		if s.Replicas[i].ID < s.Replicas[first].ID {
 			first = i
 		}
 	}
+	all := knownOutput{replica: first, until: math.MaxInt64, from: math.MinInt64}
 	if s.MinTime > s.MaxTime {
-		return first, math.MinInt64
+		return all
 	}
 
+	known := all
 	start, last := plannedRange(s.MinTime, s.MaxTime, s.Now)
-	from = math.MinInt64
+	isOneWindow := windowEnd(start, s.Now) > last
 	if oldest := hourStart(min(last, s.Now)) - maxKnownWindows*window; start < oldest {
-		start, from = oldest, oldest
+		known.until, known.from = start, oldest
+		start = oldest
 	}
 	paces := slices.Grow(make([]knownPace, 0, 2), len(s.Replicas))[:len(s.Replicas)] // A pair needs no allocation.
 	for start <= last {
 		limit := windowEnd(start, s.Now)
-		if !s.updatePaces(paces, start, limit-1) || !s.knownFirstIn(paces, first, start, limit) {
-			from = limit
+		hasPaces := s.updatePaces(paces, start, limit-1)
+		if !hasPaces || !s.knownFirstIn(paces, first, start, limit) {
+			known.until, known.from = min(known.until, start), limit
+			// With other windows, the switch to the second replica would have to be planned.
+			if hasPaces && isOneWindow && len(paces) == 2 && s.takesOver(paces[1-first].Tail, paces[first].Tail, start) {
+				all.replica = 1 - first
+				return all
+			}
 		}
 		start = limit
 	}
-	if from != math.MinInt64 && s.knownEmpty() {
-		return first, math.MinInt64
+	if !known.isAll() && s.knownEmpty() {
+		return all
 	}
-	return first, from
+	return known
+}
+
+// takesOver reports whether the second replica of a pair spans the window at start, and the first falls short of its
+// end, as it does whenever its sender is a few seconds behind. It mirrors planner.selectRuns.
+func (s *Series) takesOver(second, first *Tail, start int64) bool {
+	limit := windowEnd(start, s.Now)
+	end := min(limit, s.Now)
+	startsInTime := func(t *Tail) bool { return t.isSteadyIn(start) && t.offsetIn(start) < int64(t.Shortest) }
+	secondReachesEnd := !second.endsStaleBefore(limit) && withinInterval(end-second.Last, int64(second.Shortest))
+	firstFallsShort := !withinInterval(end-first.Last, int64(first.Longest))
+	return secondReachesEnd && firstFallsShort && startsInTime(first) && startsInTime(second) &&
+		!isSlower(int64(second.Longest), int64(first.Shortest))
 }
 
 // knownPace is a result of Pacer.Pace.
@@ -158,15 +187,15 @@ func (s *Series) leadsAtEnd(first, other *Tail, limit int64) bool {
 	return !mayNeedMarker && !mayEndWithWindow
 }
 
-// planFirst plans a single run with the samples that the first replica has in [mint, maxt], and reads no others.
-func (p *planner) planFirst(mint, maxt int64, needed samples.Spans) ([]run, error) {
-	r := &p.replicas[0]
+// planOnly plans a single run with the samples that a replica has in [mint, maxt], and reads no others.
+func (p *planner) planOnly(replica int, mint, maxt int64, needed samples.Spans) ([]run, error) {
+	r := &p.replicas[replica]
 	r.buf.NeededValues = needed
 	if err := r.read(mint, maxt, samples.All); err != nil || r.points.len() == 0 {
 		return nil, err
 	}
 	times := r.points.times
-	p.runs = append(p.runs, run{mint: times[0], maxt: times[len(times)-1], firstT: times[0]})
+	p.runs = append(p.runs, run{replica: replica, mint: times[0], maxt: times[len(times)-1], firstT: times[0]})
 	return p.runs, nil
 }
 

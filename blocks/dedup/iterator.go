@@ -16,9 +16,8 @@ func Iterate(it chunkenc.Iterator, in Series) chunkenc.Iterator {
 	if !ok {
 		s = &iterator{}
 	}
-	_, firstFrom := in.knownFirst()
 	// The caller may ask for any value, and the zero Spans contains every timestamp.
-	s.rest, s.err = s.planner.plan(in, firstFrom, samples.Spans{})
+	s.rest, s.err = s.planner.plan(in, in.knownOutput(), samples.Spans{})
 	s.it = nil
 	s.typ = chunkenc.ValNone
 	s.mint = in.MinTime

@@ -197,7 +197,7 @@ func TestPaceOfWholeLives(t *testing.T) {
 		}
 		begin, end := change(), change()
 		begin, end = min(begin, end), max(begin, end)
-		mint := rng.Int64N(now)
+		mint := []int64{rng.Int64N(now), now - 1 - rng.Int64N(hour/2)}[rng.IntN(3)/2]
 		maxt := []int64{now, mint + rng.Int64N(now-mint)}[rng.IntN(2)]
 
 		plain := dedup.Series{MinTime: mint, MaxTime: maxt, Now: now}
@@ -249,6 +249,21 @@ func TestPaceOfWholeLives(t *testing.T) {
 	}
 	// The others change within a few steps of a full hour, which at these long intervals is a large share.
 	require.Greater(t, sole, ordinary/2)
+}
+
+// While the first replica's sender is behind, the second is selected, and an instant query need not read the first.
+func TestPaceOfAFirstReplicaThatIsBehind(t *testing.T) {
+	b := generate(7, 1800, 15, constant(2))
+	in := newReplicas(t, generate(0, 1770, 15, constant(1)), b)
+	series := dedup.Series{Replicas: in, MaxTime: 1_800_000, Now: 1_800_000}
+	requireSamples(t, b, read(t, dedup.Iterate(nil, series)))
+	for i, r := range in {
+		pace, err := dedup.MeasurePace(r.Samples)
+		require.NoError(t, err)
+		in[i].Samples = &paced{samples: r.Samples, pace: pace}
+	}
+	requireSamples(t, b, read(t, dedup.Iterate(nil, series)))
+	require.False(t, in[0].Samples.(*paced).read)
 }
 
 // pacedInParts has a pace, or nil, for each of the first two ranges of two hours, and for the time after them.

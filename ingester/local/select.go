@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"slices"
 	"sync"
 
 	"github.com/prometheus/prometheus/model/labels"
@@ -266,6 +267,10 @@ func (s *selection) addList(ctx context.Context, l list, b *blockReader, column 
 		return nil
 	}
 	selected, paces := s.selected, s.paces
+	if selectsAll := column == nil || column.matchesAll && s.req.ShardKeys() == head.AllShards; selectsAll {
+		// Growing step by step would leave several times as much garbage.
+		selected, paces = slices.Grow(selected, l.order.Len()), slices.Grow(paces, len(l.inHead))
+	}
 	isWholeBlock := b != nil && s.req.Start <= b.times.Min && b.times.Max <= s.req.End
 	for position, index := range l.order.InShards(&s.req) {
 		if position%batchSize == 0 && ctx.Err() != nil {
