@@ -25,8 +25,8 @@ type knownOutput struct {
 
 func (k knownOutput) isAll() bool { return k.from == math.MinInt64 }
 
-// maxKnownWindows limits the search of Series.knownOutput, because a range may have any length. Older samples have left the
-// ingesters, which alone know paces.
+// maxKnownWindows limits the search of Series.knownOutput, because a range may have any length. Older samples have left
+// the ingesters, which alone know paces.
 const maxKnownWindows = 48
 
 func (s *Series) knownOutput() knownOutput {
