@@ -79,8 +79,9 @@ func (s *Series) takesOver(second, first *Tail, start int64) bool {
 	startsInTime := func(t *Tail) bool { return t.isSteadyIn(start) && t.offsetIn(start) < int64(t.Shortest) }
 	secondReachesEnd := !second.endsStaleBefore(limit) && withinInterval(end-second.Last, int64(second.Shortest))
 	firstFallsShort := !withinInterval(end-first.Last, int64(first.Longest))
-	return secondReachesEnd && firstFallsShort && startsInTime(first) && startsInTime(second) &&
-		!isSlower(int64(second.Longest), int64(first.Shortest))
+	bothStartInTime := startsInTime(first) && startsInTime(second)
+	secondMayBeSlower := isSlower(int64(second.Longest), int64(first.Shortest))
+	return secondReachesEnd && firstFallsShort && bothStartInTime && !secondMayBeSlower
 }
 
 // knownPace is a result of Pacer.Pace.

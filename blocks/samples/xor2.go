@@ -180,7 +180,7 @@ func decodeXOR2(times, values []int64, b []byte, starts *xor2Starts, maxt int64)
 		w := load57(b, pos)
 		switch {
 		case i == 1: // has only a value
-		case w>>61 <= 0b100 && w>>56 != 0 && starts.from >= len(times) && (width <= maxNarrowWidth || w>>63 == 1):
+		case starts.from >= len(times) && startsRun(w, width): // No start timestamps come between the samples.
 			stop := len(times)
 			if step > 0 && maxt < t+int64(stop-i)*step { // The sample after maxt ends the outer loop.
 				stop = min(stop, i+1+int(uint64(maxt-t)/uint64(step)))
@@ -260,6 +260,15 @@ func decodeXOR2(times, values []int64, b []byte, starts *xor2Starts, maxt int64)
 		return 0, errCorruptChunk
 	}
 	return i, nil
+}
+
+// startsRun reports whether the bits w begin with samples for decodeNarrow or decodeWide.
+func startsRun(w uint64, width uint) bool {
+	if width > maxNarrowWidth {
+		return w>>61 == 0b100
+	}
+	isLongRepeat := w>>56 == 0 // Counting its zeros is faster.
+	return w>>61 <= 0b100 && !isLongRepeat
 }
 
 // The next two functions decode the values of a run of the usual samples, whose prefix is 0 or 100. They stop before
