@@ -22,12 +22,10 @@ type NameTable struct {
 // Names provides the labels of a NameTable. It is safe for concurrent use.
 type Names interface {
 	Name(row uint32) Name
-	// HAReplica is Table.HAReplica.
+	// Get and HAReplica are those of Table.
+	Get(row uint32, name string) string
 	HAReplica(row uint32) string
 }
-
-// Get implements Table.
-func (t *NameTable) Get(row uint32, name string) string { return t.Name(row).Get(name) }
 
 // Append implements Table.
 func (t *NameTable) Append(dst []labels.Label, row uint32) []labels.Label {
@@ -76,6 +74,8 @@ type orderedNames struct {
 }
 
 func (o orderedNames) Name(row uint32) Name { return o.names[row] }
+
+func (o orderedNames) Get(row uint32, name string) string { return o.names[row].Get(name) }
 
 // List returns the series as the selection of a request. It is valid until c changes.
 func (c *Combination) List(req Request, table *NameTable) (*List, error) {

@@ -130,6 +130,9 @@ func (i *Identifier) Order(n int, name func(index int) Name) *Order {
 // Len returns the number of series.
 func (o *Order) Len() int { return len(o.places) }
 
+// Metrics returns the sorted metric names of the series. The caller must not modify them.
+func (o *Order) Metrics() []string { return o.metrics }
+
 // LabelBytes returns the total SetKey.Len of the series.
 func (o *Order) LabelBytes() int64 { return o.labelBytes }
 

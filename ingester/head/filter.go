@@ -10,13 +10,21 @@ import (
 // Filter applies matchers to many series. It is not safe for concurrent use.
 type Filter []*memoMatcher
 
-// NewFilter returns the matchers of the metric name, and a Filter for the others.
-func NewFilter(matchers []*labels.Matcher) (onName []*labels.Matcher, others Filter) {
+// NewFilter returns a Filter for matchers.
+func NewFilter(matchers []*labels.Matcher) (f Filter) {
+	for _, m := range matchers {
+		f = append(f, newMemoMatcher(m))
+	}
+	return f
+}
+
+// SplitMatchers returns the matchers of the metric name, and those of the other labels.
+func SplitMatchers(matchers []*labels.Matcher) (onName, others []*labels.Matcher) {
 	for _, m := range matchers {
 		if m.Name == model.MetricNameLabel {
 			onName = append(onName, m)
 		} else {
-			others = append(others, newMemoMatcher(m))
+			others = append(others, m)
 		}
 	}
 	return onName, others

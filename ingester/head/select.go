@@ -2,6 +2,7 @@ package head
 
 import (
 	"context"
+	"errors"
 	"iter"
 	"maps"
 	"math"
@@ -25,12 +26,27 @@ const AllShards = math.MaxUint64
 func (v *View) Select(
 	ctx context.Context, matchers []*labels.Matcher, shardKeys uint64, yield func(*Series) bool,
 ) error {
+	return v.SelectAmong(ctx, math.MaxInt, matchers, shardKeys, yield)
+}
+
+// ErrManyCandidates is an error of View.SelectAmong.
+var ErrManyCandidates = errors.New("the index leaves too many series to visit")
+
+// SelectAmong is like Select. But if the matchers name metrics, and more than maxCandidates series or label sets would
+// have to be checked, it yields none and returns ErrManyCandidates.
+func (v *View) SelectAmong(
+	ctx context.Context, maxCandidates int, matchers []*labels.Matcher, shardKeys uint64, yield func(*Series) bool,
+) error {
 	// stored is the time range of the head's samples, and times is the time range of the view.
 	if !v.stored.Overlaps(v.times) {
 		return nil
 	}
 	inShard := func(s *Series) bool { return shardKeys == AllShards || shardKeys&(1<<s.set.shardKey) != 0 }
-	return v.visit(ctx, v.head.index.matching(ctx, matchers), inShard, yield)
+	candidates, ok := v.head.index.matchingAmong(ctx, maxCandidates, matchers)
+	if !ok {
+		return ErrManyCandidates
+	}
+	return v.visit(ctx, candidates, inShard, yield)
 }
 
 // MetricSeries lists all series of a metric, including some that may have been removed. It must not be modified.
@@ -168,11 +184,19 @@ const (
 // It walks either the columns of the matching metrics, as for GPU_TEMP{cluster="a"}, or the rows that the postings
 // suggest, as for GPU_TEMP{node="n1"}. Either way it checks all matchers, so the choice affects only speed.
 func (x *seriesIndex) matching(ctx context.Context, matchers []*labels.Matcher) iter.Seq[*Series] {
-	onName, filters := NewFilter(matchers)
-	q := &query{ctx: ctx, index: x, filters: filters}
+	all, _ := x.matchingAmong(ctx, math.MaxInt, matchers)
+	return all
+}
+
+// matchingAmong is like matching, with the limit of View.SelectAmong.
+func (x *seriesIndex) matchingAmong(
+	ctx context.Context, maxCandidates int, matchers []*labels.Matcher,
+) (_ iter.Seq[*Series], ok bool) {
+	onName, others := SplitMatchers(matchers)
+	q := &query{ctx: ctx, index: x, filters: NewFilter(others)}
 	if len(onName) == 0 {
 		q.allMetrics = true
-		return q.byRow(q.candidateRows())
+		return q.byRow(q.candidateRows()), true
 	}
 
 	q.columns = x.matchingColumns(ctx, onName)
@@ -181,11 +205,11 @@ func (x *seriesIndex) matching(ctx context.Context, matchers []*labels.Matcher) 
 		numSeries += len(column)
 	}
 	if len(q.filters) > 0 && numSeries > 0 {
-		if rows, ok := expandUpTo(q.candidateRows(), numSeries/rowCost); ok {
-			return q.byRow(rows)
+		if rows, ok := expandUpTo(q.candidateRows(), min(numSeries/rowCost, maxCandidates)); ok {
+			return q.byRow(rows), true
 		}
 	}
-	return q.byColumn
+	return q.byColumn, numSeries <= maxCandidates
 }
 
 // matchingColumns returns the series of the metrics whose names satisfy all matchers.

@@ -83,7 +83,7 @@ type columnKey struct {
 	metric, identity string // See source.Identifier.Key.
 }
 
-// column is immutable, apart from users.
+// column is immutable, apart from the fields after isTooLarge.
 type column struct {
 	order       *source.Order    // Nil if there are no series.
 	version     head.ListVersion // Of a head, which has the series itself.
@@ -93,6 +93,11 @@ type column struct {
 
 	// users counts the open selections that have the column. They would keep it in memory, so it is not evicted.
 	users atomic.Int32
+
+	mu              sync.Mutex             // It is locked before Cache.mu.
+	dictionaries    map[string]*dictionary // By label. Guarded by mu.
+	dictionaryBytes atomic.Int64           // Changed under Cache.mu.
+	isCached        bool                   // Guarded by Cache.mu.
 }
 
 func (c *column) len() int {
@@ -107,7 +112,7 @@ func (c *column) size() int64 {
 	if c.order == nil {
 		return columnBytes
 	}
-	return columnBytes + c.order.MemorySize()
+	return columnBytes + c.order.MemorySize() + c.dictionaryBytes.Load()
 }
 
 // chunkMeta is a chunks.Meta without a pointer for the garbage collector to scan.
@@ -244,9 +249,25 @@ func (c *Cache) finishColumn(key columnKey, created *column) {
 	}
 	c.evictColumn(key)
 	created.users.Add(1)
+	created.dictionaries, created.isCached = map[string]*dictionary{}, true
 	c.columns[key] = created
 	c.bytes += created.size()
 	c.makeRoom()
+}
+
+// grow counts a dictionary of a column that the caller uses, and reports whether the cache has room for it.
+func (c *Cache) grow(held *column, bytes int64) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if !held.isCached { // A newer column has replaced it.
+		return false
+	}
+	if c.bytes += bytes; !c.makeRoom() {
+		c.bytes -= bytes
+		return false
+	}
+	held.dictionaryBytes.Add(bytes)
+	return true
 }
 
 // remove drops all that is cached of a block. The runtime calls it once the block has been garbage collected.
@@ -363,6 +384,7 @@ func (c *Cache) evictColumn(key columnKey) {
 			c.uncount(s)
 		}
 		c.bytes -= evicted.size()
+		evicted.isCached = false
 		delete(c.columns, key)
 	}
 }

@@ -16,7 +16,7 @@ import (
 
 // A column lists all series that the head or a block has of one metric. A fleet's dashboards and rules ask for the same
 // columns again and again, and finding, identifying and sorting their series would cost more than reading the samples.
-// The Cache therefore keeps columns in order, and a request that selects a good share of one only filters it.
+// The Cache therefore keeps columns in order, and a request that would search a good share of one filters it instead.
 //
 // A column knows nothing about samples, so no write outdates it. A block's never changes. The head only appends to its
 // own, until a cut changes head.MetricSeries.Version.
@@ -24,34 +24,73 @@ import (
 const (
 	// minColumn is the number of series up to which a search of the index is cheap enough.
 	minColumn = 512
-	// filteredPerFound is how many series of a column can be filtered in the time that it takes to find and sort one.
-	filteredPerFound = 8
+	// filteredPerSearched is how many series of a column can be filtered in the time that a search takes for one.
+	filteredPerSearched = 32
+	// decodedPerSelected is how many series of a block's column are worth decoding and caching for each selected one.
+	decodedPerSelected = 8
 	// maxColumns is the most metrics that a request selects from columns. It covers a metric and its aliases.
 	maxColumns = 8
 )
 
 // columnSelector selects from the columns of one metric.
 type columnSelector struct {
-	metric     string
-	filters    []head.Filter // One for each selector that matches the metric.
-	matchesAll bool
+	metric    string
+	selectors [][]*labels.Matcher // Those that match the metric, without their matchers of its name.
+	inHead    int                 // The length of the head's column.
 }
 
-func (c *columnSelector) matches(name source.Name) bool {
-	return slices.ContainsFunc(c.filters, func(f head.Filter) bool { return f.Passes(name) })
+func (c *columnSelector) matchesAll() bool {
+	return slices.ContainsFunc(c.selectors, func(matchers []*labels.Matcher) bool { return len(matchers) == 0 })
 }
 
-// candidateColumns returns the columns that contain all selected series, and the number of the head's series from which
-// the request should select from them. That may be 0, or else math.MaxInt if it never should.
-func (s *selection) candidateColumns() (columns []columnSelector, threshold int) {
+// filtersOf returns a filter for each selector that may match series of a list.
+func (c *columnSelector) filtersOf(ctx context.Context, cache *Cache, l *list) (filters listFilters) {
+	for _, matchers := range c.selectors {
+		if f, mayPass := cache.newFilter(ctx, l, matchers); mayPass {
+			filters = append(filters, f)
+		}
+	}
+	return filters
+}
+
+// columnSelectors lists the columns that contain all series of a request. It is empty if the request must search.
+type columnSelectors []columnSelector
+
+// inHead returns the number of series in the head's columns, and how many of them are in columns that match as a whole.
+func (all columnSelectors) inHead() (total, certain int) {
+	for _, c := range all {
+		total += c.inHead
+		if c.matchesAll() {
+			certain += c.inHead
+		}
+	}
+	return total, certain
+}
+
+// maxSearched returns the number of the head's series up to which visiting them is preferred to filtering the columns.
+func (all columnSelectors) maxSearched() int {
+	if len(all) == 0 {
+		return math.MaxInt
+	}
+	total, _ := all.inHead()
+	return max(minColumn, total/filteredPerSearched)
+}
+
+// suitBlocks reports whether a request should select from the columns of blocks, given what it has found in the head.
+func (all columnSelectors) suitBlocks(found int) bool {
+	total, certain := all.inHead()
+	return max(found, certain) >= max(minColumn, total/decodedPerSelected)
+}
+
+func (s *selection) candidateColumns() (columns columnSelectors) {
 	if s.limit > 0 || s.quota != nil {
-		return nil, math.MaxInt
+		return nil
 	}
 	for _, matchers := range s.req.Selectors {
-		onName, filter := head.NewFilter(matchers)
+		onName, others := head.SplitMatchers(matchers)
 		listing := slices.IndexFunc(onName, func(m *labels.Matcher) bool { return len(series.PossibleValues(m)) > 0 })
 		if listing < 0 {
-			return nil, math.MaxInt
+			return nil
 		}
 		for _, metric := range series.PossibleValues(onName[listing]) {
 			if slices.ContainsFunc(onName, func(m *labels.Matcher) bool { return !m.Matches(metric) }) {
@@ -59,31 +98,19 @@ func (s *selection) candidateColumns() (columns []columnSelector, threshold int)
 			}
 			i := slices.IndexFunc(columns, func(c columnSelector) bool { return c.metric == metric })
 			if i < 0 {
-				i, columns = len(columns), append(columns, columnSelector{metric: metric})
+				i = len(columns)
+				columns = append(columns, columnSelector{metric: metric, inHead: len(s.db.Head.SeriesOf(metric).Series)})
 			}
 			if len(columns) > maxColumns || metric == "" {
-				return nil, math.MaxInt
+				return nil
 			}
-			columns[i].filters = append(columns[i].filters, filter)
-			columns[i].matchesAll = columns[i].matchesAll || len(filter) == 0
+			columns[i].selectors = append(columns[i].selectors, others)
 		}
 	}
-
-	var total, certain int
-	for _, c := range columns {
-		n := len(s.db.Head.SeriesOf(c.metric).Series)
-		total += n
-		if c.matchesAll {
-			certain += n
-		}
+	if total, _ := columns.inHead(); total > s.maxColumn() {
+		return nil
 	}
-	switch threshold = max(minColumn, total/filteredPerFound); {
-	case total > s.maxColumn():
-		return nil, math.MaxInt
-	case certain >= threshold:
-		return columns, 0
-	}
-	return columns, threshold
+	return columns
 }
 
 // maxColumn returns the most series that are worth putting in order. A flood of them is left to a search, which stops
@@ -100,21 +127,22 @@ func (s *selection) columnKey(metric string) columnKey {
 	return columnKey{metric: metric, identity: source.NewIdentifier(s.req.Identity, metric).Key()}
 }
 
-// addHeadColumns adds the selected series of the head.
-func (s *selection) addHeadColumns(ctx context.Context) error {
-	if !s.view.Times().Overlaps(head.Range{Min: s.req.Start, Max: s.req.End}) {
-		return nil
-	}
-	for i := range s.columns {
-		both, err := s.headColumn(ctx, s.columns[i].metric)
+// addHeadColumns adds the selected series of the head, and decides whether the blocks use columns too.
+func (s *selection) addHeadColumns(ctx context.Context, columns columnSelectors) error {
+	isInRange := s.view.Times().Overlaps(head.Range{Min: s.req.Start, Max: s.req.End})
+	for i := 0; i < len(columns) && isInRange; i++ {
+		both, err := s.headColumn(ctx, columns[i].metric)
 		if err != nil {
 			return err
 		}
 		for _, l := range both {
-			if err := s.addList(ctx, l, nil, &s.columns[i]); err != nil {
+			if err := s.addList(ctx, l, nil, &columns[i]); err != nil {
 				return err
 			}
 		}
+	}
+	if columns.suitBlocks(len(s.selected)) {
+		s.columns = columns
 	}
 	return nil
 }
@@ -145,7 +173,7 @@ func (s *selection) headColumn(ctx context.Context, metric string) ([]list, erro
 		}
 	}
 	known, newer := current.Series[:c.len()], current.Series[c.len():]
-	return []list{{order: c.order, inHead: known}, s.sorted(list{inHead: newer})}, nil
+	return []list{{order: c.order, inHead: known, column: c}, s.sorted(list{inHead: newer})}, nil
 }
 
 // holdColumn is Cache.column for a column that stays cached until the selection is closed.
@@ -184,7 +212,7 @@ func (s *selection) addBlockColumns(ctx context.Context, b *blockReader) (isAdde
 		if err != nil || c == nil || c.isTooLarge || c.len() > room {
 			return false, err
 		}
-		all = append(all, list{order: c.order, inBlock: c.series})
+		all = append(all, list{order: c.order, inBlock: c.series, column: c})
 	}
 	for i, l := range all {
 		if err := s.addList(ctx, l, b, &s.columns[i]); err != nil {

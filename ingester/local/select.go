@@ -42,7 +42,7 @@ type selection struct {
 	homes []home
 
 	*buffers
-	columns   []columnSelector // Nil unless the request selects from columns.
+	columns   []columnSelector // Nil unless the request selects from the columns of blocks.
 	held      []*column
 	limit     int // The maximum number of series, or 0 for no limit.
 	truncated bool
@@ -65,42 +65,6 @@ type selection struct {
 	metas   []chunks.Meta
 	compact []chunkMeta
 	encoded []byte
-}
-
-// list holds series of the head or of one block, by their index in order. It is immutable.
-type list struct {
-	order    *source.Order
-	inHead   []*head.Series
-	inBlock  []*cachedSeries
-	firstRow uint32 // See source.Run.
-}
-
-func (l *list) name(index uint32) source.Name {
-	if l.inHead != nil {
-		return l.inHead[index].Name()
-	}
-	return l.inBlock[index].name
-}
-
-// lists implements source.Names.
-type lists []list
-
-func (all lists) at(row uint32) (_ *list, index uint32) {
-	i := 0
-	for i+1 < len(all) && all[i+1].firstRow <= row {
-		i++
-	}
-	return &all[i], row - all[i].firstRow
-}
-
-func (all lists) Name(row uint32) source.Name {
-	l, index := all.at(row)
-	return l.name(index)
-}
-
-func (all lists) HAReplica(row uint32) string {
-	l, index := all.at(row)
-	return l.order.HAReplica(index)
 }
 
 // home is where the samples of a run are.
@@ -158,15 +122,14 @@ func (s *selection) find(ctx context.Context) error {
 	return s.findInBlocks(ctx)
 }
 
-// errMany ends a search of the head's index that has found a large share of its columns.
-var errMany = errors.New("the request selects many series")
-
 func (s *selection) findInHead(ctx context.Context) error {
-	columns, threshold := s.candidateColumns()
-	found, err := s.searchHead(ctx, threshold)
-	if errors.Is(err, errMany) {
-		s.columns = columns
-		return s.addHeadColumns(ctx)
+	columns := s.candidateColumns()
+	if columns.suitBlocks(0) { // The request selects many series, even if the head has none in its time range.
+		return s.addHeadColumns(ctx, columns)
+	}
+	found, err := s.searchHead(ctx, columns.maxSearched())
+	if errors.Is(err, head.ErrManyCandidates) {
+		return s.addHeadColumns(ctx, columns)
 	}
 	if err != nil {
 		return err
@@ -174,11 +137,8 @@ func (s *selection) findInHead(ctx context.Context) error {
 	return s.addList(ctx, s.sorted(list{inHead: found}), nil, nil)
 }
 
-// searchHead returns the selected series of the head. It fails with errMany if they reach the threshold.
-func (s *selection) searchHead(ctx context.Context, threshold int) (found []*head.Series, _ error) {
-	if threshold == 0 {
-		return nil, errMany
-	}
+// searchHead returns the selected series of the head. See head.View.SelectAmong for maxCandidates.
+func (s *selection) searchHead(ctx context.Context, maxCandidates int) (found []*head.Series, _ error) {
 	var stop error
 	add := func(series *head.Series) bool {
 		if s.limit > 0 && len(found) == s.limit {
@@ -186,24 +146,19 @@ func (s *selection) searchHead(ctx context.Context, threshold int) (found []*hea
 			return false
 		}
 		found = append(found, series)
-		stop = s.charge(series.Name())
-		switch {
-		case stop != nil:
-		case len(found) == threshold:
-			stop = errMany
-		case len(found)%batchSize == 0:
+		if stop = s.charge(series.Name()); stop == nil && len(found)%batchSize == 0 {
 			stop = s.reserve(batchSize * headSeriesBytes)
 		}
 		return stop == nil
 	}
-	if err := cmp.Or(s.selectInHead(ctx, add), stop); err != nil {
+	if err := cmp.Or(s.selectInHead(ctx, maxCandidates, add), stop); err != nil {
 		return nil, err
 	}
 	return found, s.reserve(len(found) % batchSize * headSeriesBytes)
 }
 
 // selectInHead calls add for the selected series of the head, until it returns false.
-func (s *selection) selectInHead(ctx context.Context, add func(*head.Series) bool) error {
+func (s *selection) selectInHead(ctx context.Context, maxCandidates int, add func(*head.Series) bool) error {
 	if s.quota != nil {
 		return s.selectThinned(ctx, add)
 	}
@@ -214,7 +169,8 @@ func (s *selection) selectInHead(ctx context.Context, add func(*head.Series) boo
 	}
 	// No series is added twice, because a source.Request must not have selectors that match the same series.
 	for _, matchers := range s.req.Selectors {
-		if err := s.view.Select(ctx, matchers, s.req.ShardKeys(), addAndNote); err != nil || !wantsMore {
+		err := s.view.SelectAmong(ctx, maxCandidates, matchers, s.req.ShardKeys(), addAndNote)
+		if err != nil || !wantsMore {
 			return err
 		}
 	}
@@ -266,8 +222,20 @@ func (s *selection) addList(ctx context.Context, l list, b *blockReader, column 
 	if l.order == nil {
 		return nil
 	}
+	filters := listFilters{{}}
+	if column != nil {
+		if filters = column.filtersOf(ctx, s.db.Cache, &l); len(filters) == 0 {
+			return nil
+		}
+	}
+	for _, label := range s.req.UsedLabels {
+		if d := s.db.Cache.dictionary(ctx, &l, label); d != nil {
+			l.dictionaries = append(l.dictionaries, d)
+		}
+	}
+
 	selected, paces := s.selected, s.paces
-	if selectsAll := column == nil || column.matchesAll && s.req.ShardKeys() == head.AllShards; selectsAll {
+	if filters[0].passesAll() && s.req.ShardKeys() == head.AllShards {
 		// Growing step by step would leave several times as much garbage.
 		selected, paces = slices.Grow(selected, l.order.Len()), slices.Grow(paces, len(l.inHead))
 	}
@@ -276,7 +244,7 @@ func (s *selection) addList(ctx context.Context, l list, b *blockReader, column 
 		if position%batchSize == 0 && ctx.Err() != nil {
 			return ctx.Err()
 		}
-		if column != nil && !column.matchesAll && !column.matches(l.name(index)) {
+		if !filters.passes(&l, index) {
 			continue
 		}
 		if b == nil {

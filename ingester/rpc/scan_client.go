@@ -332,8 +332,9 @@ type frameNames []struct {
 	haReplica string
 }
 
-func (n frameNames) Name(row uint32) source.Name { return n[row].name }
-func (n frameNames) HAReplica(row uint32) string { return n[row].haReplica }
+func (n frameNames) Name(row uint32) source.Name        { return n[row].name }
+func (n frameNames) Get(row uint32, name string) string { return n[row].name.Get(name) }
+func (n frameNames) HAReplica(row uint32) string        { return n[row].haReplica }
 
 // decodeSeries fills the labels of table. In the result, Ref.First and Ref.N locate the chunks.
 // The frame must have passed checkFrame.
