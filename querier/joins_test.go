@@ -2,6 +2,8 @@ package querier_test
 
 import (
 	"fmt"
+	"math/rand/v2"
+	"strings"
 	"testing"
 	"time"
 
@@ -72,5 +74,36 @@ func TestJoinSkipsUnmatchedSeries(t *testing.T) {
 		if wantSeries >= 0 {
 			require.Equal(t, wantSeries, stats.Series.Load(), query)
 		}
+	}
+}
+
+// The series that "or" takes from several operands have the same ID, and a further operand must yield to all of them.
+func TestChainOfOr(t *testing.T) {
+	t.Parallel()
+	s := newServer(t, nil)
+	rng := rand.New(rand.NewPCG(3, 4))
+	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
+		for at := base; at <= base+2*hour; at += 10 * minute { // Each sample counts for one step.
+			for gpu := range 30 {
+				for _, name := range []string{"a", "b", "c", "d"} {
+					if rng.IntN(3) == 0 {
+						mustAppend(t, app, labelSet("__name__", name, "gpu", fmt.Sprint(gpu)), at, rng.Float64())
+					}
+				}
+			}
+		}
+	})
+	ctx := tenant.NewContext(t.Context(), testTenant)
+	for query, mergeJoins := range map[string]int{
+		`a or b or c or d`: 3, `timestamp(a) or b * 2 or absent_metric or c`: 3, `a or (b or c)`: 1, `(a or b) and c`: 1,
+		`(a or b) unless c`: 1, `(a or b) or on () c`: 1, `label_replace(a or b, "gpu", "1", "", "") or c`: 1,
+		`sum by (gpu) (a) or sum by (gpu) (b) or sum by (gpu) (c)`: 2,
+	} {
+		for _, e := range []evaluation{{start: hour, end: hour}, {end: 2 * hour, step: 10 * time.Minute}} {
+			want, _ := evalExact(ctx, t, referenceEngine(), s.Ingester.DB, corpusQuery{text: query}, e)
+			got, _ := evalExact(ctx, t, s.Querier.Engine(), s.Querier.Queryable(), corpusQuery{text: query}, e)
+			require.Empty(t, diffExact(want, got), query)
+		}
+		require.Equal(t, mergeJoins, strings.Count(s.explainPanel(query, "analyze", "true"), `"merge join"`), query)
 	}
 }

@@ -1,6 +1,7 @@
 package exec
 
 import (
+	"cmp"
 	"slices"
 
 	"github.com/prometheus/prometheus/promql/parser"
@@ -49,9 +50,13 @@ func (n *node) binary(left, right value) (value, error) {
 		out = n.withScalar(e, left.Stream, right.scalar, false)
 	case left.scalar != nil:
 		out = n.withScalar(e, right.Stream, left.scalar, true)
-	case canMergeJoin(e.VectorMatching, left.Schema, right.Schema):
+	case canMergeJoin(e, left, right):
 		n.algorithm = "merge join"
-		out = mergeJoin(e, left.Stream, right.Stream)
+		merged := value{Stream: mergeJoin(e, left.Stream, right.Stream)}
+		if e.Op == parser.LOR {
+			merged.unionScheme = right.IDScheme
+		}
+		return merged, nil
 	case e.Op.IsSetOperator():
 		n.algorithm = "hash join"
 		out, err = n.setOperation(e, left.Stream, right.Stream)
@@ -63,7 +68,11 @@ func (n *node) binary(left, right value) (value, error) {
 }
 
 // canMergeJoin reports whether two series of the operands match exactly if their IDs are equal.
-func canMergeJoin(m *parser.VectorMatching, left, right stream.Schema) bool {
+func canMergeJoin(e *parser.BinaryExpr, left, right value) bool {
+	m := e.VectorMatching
+	if e.Op == parser.LOR { // The merger keeps a series of the right operand until all with its ID have come from the left.
+		left.IDScheme = cmp.Or(left.IDScheme, left.unionScheme)
+	}
 	// Streams with the same IDScheme are sorted by ID and divided into parts alike. An ID covers all labels but the
 	// name.
 	comparableIDs := left.IDScheme != "" && left.IDScheme == right.IDScheme

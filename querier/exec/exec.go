@@ -138,6 +138,9 @@ func (n *node) isInstant() bool { return n.x.instant && n.Steps.Len() == 1 }
 type value struct {
 	stream.Stream
 	scalar scalar
+	// unionScheme is the IDScheme of the operands, if the stream is the result of merging them with "or". Its IDs then
+	// keep all promises of that scheme, except that they may repeat.
+	unionScheme string
 }
 
 // scalar holds a value for each step, or a single one for all of them.
