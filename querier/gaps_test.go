@@ -171,3 +171,33 @@ func BenchmarkEndedSeries(b *testing.B) {
 		}
 	}
 }
+
+// An instant selector first looks only at the last minute, and must go on to the rest of its lookback.
+func TestLatestSampleAtEveryAge(t *testing.T) {
+	t.Parallel()
+	s := newServer(t, nil)
+	queriertest.Fill(t, s.Ingester.DB, func(app storage.AppenderV2) {
+		for _, age := range []int64{0, 1, minute - 1, minute, minute + 1, 5*minute - 1, 5 * minute} {
+			for _, last := range []float64{2, math.Float64frombits(value.StaleNaN)} {
+				ls := labelSet("__name__", "x", "age", fmt.Sprint(age), "last", fmt.Sprint(last))
+				mustAppend(t, app, ls, base+hour-age-minute, 1)
+				mustAppend(t, app, ls, base+hour-age, last)
+				mustAppend(t, app, ls, base+hour+1, 3)
+			}
+		}
+	})
+	ctx := tenant.NewContext(t.Context(), testTenant)
+	for text, e := range map[string]evaluation{
+		"x":            {start: hour, end: hour},
+		"timestamp(x)": {start: hour, end: hour},
+		"x offset 7m":  {start: hour + 7*minute, end: hour + 7*minute},
+		"x offset -7m": {start: hour - 7*minute, end: hour - 7*minute},
+		"+x":           {start: hour, end: hour + minute, step: time.Hour}, // The range goes on after its only step.
+	} {
+		want, _ := evalExact(ctx, t, referenceEngine(), s.Ingester.DB, corpusQuery{text: text}, e)
+		got, _ := evalExact(ctx, t, s.Querier.Engine(), s.Querier.Queryable(), corpusQuery{text: text}, e)
+		if diff := diffExact(want, got); diff != "" || len(got.series) != 6 {
+			t.Errorf("%s: got %d series, want 6: %s", text, len(got.series), diff)
+		}
+	}
+}

@@ -7,6 +7,7 @@ import (
 	"sort"
 
 	"github.com/prometheus/prometheus/promql"
+	"github.com/prometheus/prometheus/tsdb/chunkenc"
 
 	"github.com/varvedb/varve/blocks/downsample"
 	"github.com/varvedb/varve/blocks/encoding"
@@ -47,6 +48,7 @@ type worker struct {
 	needsCounts  bool                                 // see Reader.needsCounts
 	keepStale    bool                                 // an instant selector needs stale markers
 	valuesOnly   bool                                 // skip reading timestamps
+	latestOnly   bool                                 // only the latest sample at the single step is needed
 
 	out       stream.Series
 	numSeries int64 // since the last report
@@ -91,6 +93,7 @@ func newWorker(ctx context.Context, rd *Reader) *worker {
 	w.keepStale = w.inner.IsInstant()
 	// IgnoresTimes implies a single step, so every sample in [mint, maxt] is in its range.
 	w.valuesOnly = !rd.downsampled && w.inner.IgnoresTimes()
+	w.latestOnly = rd.mode == readSamples && w.inner.IsInstant() && w.inner.Steps.Len() == 1
 	return w
 }
 
@@ -300,12 +303,28 @@ func (w *worker) appendMerged(period []source.Copy) error {
 		w.floats.Needed = w.needed.IfApartBy(minSkippedInFiles)
 	}
 	mint, maxt := w.reader.set.Bounds(period[0])
-	if err := samples.Append(&w.floats, merged, mint, maxt, samples.All); err != nil {
+	if err := w.appendNeeded(merged, mint, maxt); err != nil {
 		return err
 	}
 	s.Times, s.Values = w.floats.Times, w.floats.Values
 	w.finishAppend(start, encoding.FloatScale)
 	return nil
+}
+
+// usualAge is the age, in ms, within which nearly every series has its latest sample.
+const usualAge = 60 * 1000
+
+// appendNeeded appends at least the needed samples in [mint, maxt] to w.floats. The lookback of an instant selector
+// often reaches into an older chunk, so it looks there only if it must.
+func (w *worker) appendNeeded(merged chunkenc.Iterable, mint, maxt int64) error {
+	at := w.inner.Steps.Start - w.inner.Offset
+	if w.latestOnly && at <= maxt && at-usualAge > mint {
+		before := w.floats.Len()
+		if err := samples.Append(&w.floats, merged, at-usualAge, at, samples.All); err != nil || w.floats.Len() > before {
+			return err
+		}
+	}
+	return samples.Append(&w.floats, merged, mint, maxt, samples.All)
 }
 
 // appendColumns appends the samples of a clean period as they are stored, which keeps decimals exact.
