@@ -28,6 +28,7 @@ type siteCommand struct {
 	Stride   int           `default:"1" help:"With --gpus, fill the head faster, with this many scrapes in a request."`
 	Repeat   int           `default:"1" help:"Runs per store, in alternating order."`
 	Settle   time.Duration `default:"3s" help:"Pause after writes and restarts. Its CPU time counts toward them."`
+	Sets     []string      `help:"Query sets instead of the usual ones: files, or the names of those in benchmarks/queries."`
 	Meter    meter         `embed:""`
 	Present  presentFlags  `embed:""`
 }
@@ -72,6 +73,9 @@ func (c *siteCommand) Run(ctx context.Context, targets []*target, stdout io.Writ
 		sets, subject = []string{"present", "present-held-out"}, c.Present.describe(c.GPUs)
 	} else if c.GPUs > 0 {
 		sets, subject = []string{"recent"}, fmt.Sprintf("%d GPUs with 147 metrics", c.GPUs)
+	}
+	if len(c.Sets) > 0 {
+		sets = c.Sets
 	}
 	const anyName = ""
 	queries, err := readQueries(sets, anyName)
