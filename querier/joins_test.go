@@ -87,7 +87,7 @@ func TestChainOfOr(t *testing.T) {
 			for gpu := range 30 {
 				for _, name := range []string{"a", "b", "c", "d"} {
 					if rng.IntN(3) == 0 {
-						mustAppend(t, app, labelSet("__name__", name, "gpu", fmt.Sprint(gpu)), at, rng.Float64())
+						mustAppend(t, app, labelSet("__name__", name, "gpu", fmt.Sprint(gpu)), at, float64(rng.IntN(100)))
 					}
 				}
 			}
@@ -97,7 +97,7 @@ func TestChainOfOr(t *testing.T) {
 	for query, mergeJoins := range map[string]int{
 		`a or b or c or d`: 3, `timestamp(a) or b * 2 or absent_metric or c`: 3, `a or (b or c)`: 1, `(a or b) and c`: 1,
 		`(a or b) unless c`: 1, `(a or b) or on () c`: 1, `label_replace(a or b, "gpu", "1", "", "") or c`: 1,
-		`sum by (gpu) (a) or sum by (gpu) (b) or sum by (gpu) (c)`: 2,
+		`sum by (gpu) (a) or sum by (gpu) (b) or sum by (gpu) (c)`: 2, `sum(a or b or c)`: 2,
 	} {
 		for _, e := range []evaluation{{start: hour, end: hour}, {end: 2 * hour, step: 10 * time.Minute}} {
 			want, _ := evalExact(ctx, t, referenceEngine(), s.Ingester.DB, corpusQuery{text: query}, e)

@@ -96,6 +96,9 @@ var planners = sync.Pool{New: func() any { return &planner{} }}
 
 // AppendFloats implements samples.Reader for the deduplicated samples.
 func (s Series) AppendFloats(dst *samples.Floats, mint, maxt int64, _ int) error {
+	if len(s.Replicas) == 0 {
+		return nil
+	}
 	s.MinTime, s.MaxTime = max(s.MinTime, mint), min(s.MaxTime, maxt)
 	known := s.knownOutput()
 	if known.isAll() {

@@ -131,16 +131,10 @@ func marked[T any](all []T, isMarked []bool) (some []T) {
 
 // describe sets what l says about the labels of the series.
 func (c *Combination) describe(l *List) {
-	nameLists := map[string]bool{}
 	for _, k := range c.kinds {
 		l.Replicas = AddHAReplica(l.Replicas, k.haReplica)
-		if list := k.names.Value(); !nameLists[list] {
-			nameLists[list] = true
-			names := strings.Split(list, "\xff") // The last element is empty.
-			l.Info.Labels = append(l.Info.Labels, names[:len(names)-1]...)
-		}
 	}
 	l.Info.Metrics = c.metrics
-	l.Info.Labels = Union(l.Info.Labels)
+	l.Info.Labels = labelNames(c.kinds)
 	l.Info.Truncated = c.truncated
 }

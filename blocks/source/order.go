@@ -18,6 +18,7 @@ type Order struct {
 	places     []place  // Sorted by compareKeys.
 	metrics    []string // Sorted.
 	kinds      []kind   // Sorted.
+	labels     []string // The names that the kinds have, sorted.
 	kindOf     []uint32 // By index.
 	labelBytes int64
 }
@@ -46,6 +47,19 @@ func compareKinds(a, b kind) int {
 		return 1
 	}
 	return -1
+}
+
+// labelNames returns the sorted names of the labels that any of the kinds has.
+func labelNames(kinds []kind) (names []string) {
+	isListed := map[unique.Handle[string]]bool{}
+	for _, k := range kinds {
+		if !isListed[k.names] {
+			isListed[k.names] = true
+			ofKind := strings.Split(k.names.Value(), "\xff") // The last element is empty.
+			names = append(names, ofKind[:len(ofKind)-1]...)
+		}
+	}
+	return Union(names)
 }
 
 // key identifies a stored series. Its metric and its kind are replaced by their ranks.
@@ -117,6 +131,7 @@ func (i *Identifier) Order(n int, name func(index int) Name) *Order {
 	var metricRanks, kindRanks []uint32
 	o.metrics, metricRanks = metrics.sorted(strings.Compare)
 	o.kinds, kindRanks = kinds.sorted(compareKinds)
+	o.labels = labelNames(o.kinds)
 	for index := range o.places {
 		p := &o.places[index]
 		p.metric, p.kind = metricRanks[p.metric], kindRanks[p.kind]
@@ -133,13 +148,20 @@ func (o *Order) Len() int { return len(o.places) }
 // Metrics returns the sorted metric names of the series. The caller must not modify them.
 func (o *Order) Metrics() []string { return o.metrics }
 
+// HasLabel reports whether any series has a label other than the metric name.
+func (o *Order) HasLabel(name string) bool {
+	_, ok := slices.BinarySearch(o.labels, name)
+	return ok
+}
+
 // LabelBytes returns the total SetKey.Len of the series.
 func (o *Order) LabelBytes() int64 { return o.labelBytes }
 
 // MemorySize returns the approximate size of o in bytes.
 func (o *Order) MemorySize() int64 {
 	const bytesOfKindOf, bytesOfName = 4, 64
-	return int64(len(o.places)*int(unsafe.Sizeof(place{})+bytesOfKindOf) + (len(o.metrics)+len(o.kinds))*bytesOfName)
+	names := len(o.metrics) + len(o.kinds) + len(o.labels)
+	return int64(len(o.places)*int(unsafe.Sizeof(place{})+bytesOfKindOf) + names*bytesOfName)
 }
 
 // IndexAt returns the index of the series at a position in the order.

@@ -36,11 +36,14 @@ func (s *selection) charge(name source.Name) error {
 
 // checkBound charges all series that have been selected so far, each once however many parts it has.
 func (s *selection) checkBound() error {
+	if !s.isBounded() || s.quota != nil {
+		return nil
+	}
 	var atMost int64
 	for _, l := range s.lists {
 		atMost += int64(l.order.Len())*source.QuotaSeriesBytes + l.order.LabelBytes()
 	}
-	if !s.isBounded() || s.quota != nil || atMost <= s.db.BoundBytes {
+	if atMost <= s.db.BoundBytes {
 		return nil
 	}
 	s.Combine(s.runs, s.req.Identity, s.limit)

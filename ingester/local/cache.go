@@ -255,19 +255,15 @@ func (c *Cache) finishColumn(key columnKey, created *column) {
 	c.makeRoom()
 }
 
-// grow counts a dictionary of a column that the caller uses, and reports whether the cache has room for it.
-func (c *Cache) grow(held *column, bytes int64) bool {
+// grow counts a new dictionary of a column that the caller uses.
+func (c *Cache) grow(held *column, bytes int64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if !held.isCached { // A newer column has replaced it.
-		return false
+	if held.isCached { // A column that a newer one has replaced lasts only as long as its requests.
+		held.dictionaryBytes.Add(bytes)
+		c.bytes += bytes
+		c.makeRoom()
 	}
-	if c.bytes += bytes; !c.makeRoom() {
-		c.bytes -= bytes
-		return false
-	}
-	held.dictionaryBytes.Add(bytes)
-	return true
 }
 
 // remove drops all that is cached of a block. The runtime calls it once the block has been garbage collected.

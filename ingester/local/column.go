@@ -187,29 +187,39 @@ func (s *selection) holdColumn(
 	return c, err
 }
 
-// room returns the most series that a further column of a block may have. If the columns of a request took more than a
-// part of the cache, they would displace each other, and be decoded again by each request.
-func (s *selection) room() int {
+// releaseColumns lets the cache evict all but the first n of the selection's columns.
+func (s *selection) releaseColumns(n int) {
+	for _, c := range s.held[n:] {
+		c.users.Add(-1)
+	}
+	s.held = s.held[:n]
+}
+
+// room returns the bytes that further columns of blocks may take. If the columns of a request took more than a part of
+// the cache, they would displace each other, and be decoded again by each request.
+func (s *selection) room() int64 {
 	free := s.db.Cache.maxColumnBytes()
 	for _, c := range s.held {
 		free -= c.size() + c.seriesBytes
 	}
-	return min(s.maxColumn(), int(max(0, free)/blockSeriesBytes))
+	return free
 }
 
 // addBlockColumns adds the selected series of a block, unless the request has no columns or they are too large.
 func (s *selection) addBlockColumns(ctx context.Context, b *blockReader) (isAdded bool, _ error) {
 	var all []list
+	numHeld := len(s.held)
 	for _, selector := range s.columns {
 		key := s.columnKey(selector.metric)
 		key.block = b.owner
 		exists := func(c *column) bool { return c != nil }
-		room := s.room()
+		limit := min(s.maxColumn(), int(max(0, s.room())/blockSeriesBytes))
 		c, err := s.holdColumn(ctx, key, exists, func() (*column, error) {
 			// A dashboard may cancel each request sooner than this takes, and would then never get an answer.
-			return s.readColumn(context.WithoutCancel(ctx), b, selector.metric, room)
+			return s.readColumn(context.WithoutCancel(ctx), b, selector.metric, limit)
 		})
-		if err != nil || c == nil || c.isTooLarge || c.len() > room {
+		if err != nil || c == nil || c.isTooLarge || c.len() > limit || s.room() < 0 {
+			s.releaseColumns(numHeld)
 			return false, err
 		}
 		all = append(all, list{order: c.order, inBlock: c.series, column: c})

@@ -204,6 +204,13 @@ func TestRequestHoldsOnlyColumnsThatFit(t *testing.T) {
 	require.Less(t, len(first.held), len(first.blocks))
 	require.Nil(t, open().encoded, "the second request decodes nothing")
 
+	for at := int64(0); at < 12*hour; at += 2 * hour { // These cache the columns of the other blocks too.
+		short := req
+		short.Start, short.End, short.Selectors = at, at+hour, fleetRequest(t, `temp`, head.Range{}).Selectors
+		read(t, src, short)
+	}
+	require.Len(t, open().held, len(first.held))
+
 	cache.mu.Lock()
 	defer cache.mu.Unlock()
 	cache.limit = 0

@@ -17,22 +17,28 @@ type dictionary struct {
 	label  string
 	values []string // Nil if the label has too many.
 	codes  []uint16 // For each series, the index of its value. Nil if there is only one value.
+	bytes  int
 }
 
-// minSeriesPerValue keeps a dictionary small beside its column. It admits the name of a node, but not the ID of a GPU.
-const minSeriesPerValue = 8
+// These limits keep the dictionaries of a column within headSeriesBytes.
+const (
+	maxDictionaries = 16
+	// maxValueBytes is what the values may take for each series. It admits the name of a node, but not the ID of a GPU.
+	maxValueBytes = 7
+)
 
 func newDictionary(l *list, label string) *dictionary {
-	d := &dictionary{label: strings.Clone(label)}
+	const dictionaryBytes, stringBytes, codeBytes = 160, 24, 2
+	d := &dictionary{label: strings.Clone(label), bytes: dictionaryBytes + len(label)}
 	codes := make([]uint16, l.order.Len())
-	maxValues := min(max(1, len(codes)/minSeriesPerValue), math.MaxUint16)
 	var values []string
-	known := map[string]uint16{}
+	known, valueBytes := map[string]uint16{}, 0
 	for i := range codes {
 		value := l.name(uint32(i)).Get(label)
 		code, isKnown := known[value]
 		if !isKnown {
-			if len(values) == maxValues {
+			valueBytes += stringBytes + len(value)
+			if valueBytes > maxValueBytes*len(codes) || len(values) > math.MaxUint16 {
 				return d
 			}
 			code = uint16(len(values))
@@ -44,16 +50,8 @@ func newDictionary(l *list, label string) *dictionary {
 	if d.values = values; len(values) > 1 {
 		d.codes = codes
 	}
+	d.bytes += valueBytes + codeBytes*len(d.codes)
 	return d
-}
-
-func (d *dictionary) size() int64 {
-	const dictionaryBytes, valueBytes, codeBytes = 160, 24, 2
-	bytes := dictionaryBytes + len(d.label) + codeBytes*len(d.codes)
-	for _, value := range d.values {
-		bytes += valueBytes + len(value)
-	}
-	return int64(bytes)
 }
 
 func (d *dictionary) get(index uint32) string {
@@ -63,21 +61,24 @@ func (d *dictionary) get(index uint32) string {
 	return d.values[d.codes[index]]
 }
 
-// dictionary returns the dictionary of a label in a list, or nil if the list is no column or has too many values.
-func (c *Cache) dictionary(ctx context.Context, l *list, label string) *dictionary {
-	if l.column == nil || ctx.Err() != nil {
+// dictionary returns the dictionary of a label in a list. It returns nil if the list is no column, the label has too
+// many values, or the column has too many other dictionaries.
+func (c *Cache) dictionary(l *list, label string) *dictionary {
+	if l.column == nil {
 		return nil
+	}
+	if !l.order.HasLabel(label) {
+		return &dictionary{label: label, values: []string{""}}
 	}
 	l.column.mu.Lock()
 	defer l.column.mu.Unlock()
 	d := l.column.dictionaries[label]
-	if d == nil {
-		if d = newDictionary(l, label); !c.grow(l.column, d.size()) {
-			return nil
-		}
+	if d == nil && len(l.column.dictionaries) < maxDictionaries {
+		d = newDictionary(l, label)
 		l.column.dictionaries[d.label] = d
+		c.grow(l.column, int64(d.bytes))
 	}
-	if d.values == nil {
+	if d == nil || d.values == nil {
 		return nil
 	}
 	return d
@@ -85,33 +86,38 @@ func (c *Cache) dictionary(ctx context.Context, l *list, label string) *dictiona
 
 // listFilter applies the matchers of one selector to the series of one list. Without any, it passes all.
 type listFilter struct {
-	coded  []codedMatcher
-	others head.Filter // Those without a dictionary.
+	coded  []codeFilter
+	others head.Filter // The matchers without a dictionary.
 }
 
-type codedMatcher struct {
-	codes   []uint16
-	matches []bool // By code.
+// codeFilter applies all matchers of one label.
+type codeFilter struct {
+	*dictionary
+	rejects []bool // By code.
 }
 
-// newFilter returns false if no series of the list can satisfy the matchers.
+// newFilter returns false if no series of the list can satisfy the matchers, or if ctx is done.
 func (c *Cache) newFilter(ctx context.Context, l *list, matchers []*labels.Matcher) (f listFilter, mayPass bool) {
 	var others []*labels.Matcher
 	for _, m := range matchers {
-		d := c.dictionary(ctx, l, m.Name)
+		d := c.dictionary(l, m.Name)
 		if d == nil {
 			others = append(others, m)
 			continue
 		}
-		matches := make([]bool, len(d.values))
-		for code, value := range d.values {
-			matches[code] = m.Matches(value)
+		i := slices.IndexFunc(f.coded, func(other codeFilter) bool { return other.dictionary == d })
+		if i < 0 {
+			i, f.coded = len(f.coded), append(f.coded, codeFilter{d, make([]bool, len(d.values))})
 		}
-		if !slices.Contains(matches, true) {
+		rejects := f.coded[i].rejects
+		for code := 0; code < len(rejects) && ctx.Err() == nil; code++ {
+			rejects[code] = rejects[code] || !m.Matches(d.values[code])
+		}
+		if !slices.Contains(rejects, false) || ctx.Err() != nil {
 			return f, false
 		}
-		if slices.Contains(matches, false) {
-			f.coded = append(f.coded, codedMatcher{codes: d.codes, matches: matches})
+		if !slices.Contains(rejects, true) {
+			f.coded = slices.Delete(f.coded, i, i+1)
 		}
 	}
 	f.others = head.NewFilter(others)
@@ -121,8 +127,8 @@ func (c *Cache) newFilter(ctx context.Context, l *list, matchers []*labels.Match
 func (f *listFilter) passesAll() bool { return len(f.coded)+len(f.others) == 0 }
 
 func (f *listFilter) passes(l *list, index uint32) bool {
-	for _, m := range f.coded {
-		if !m.matches[m.codes[index]] {
+	for _, c := range f.coded {
+		if c.rejects[c.codes[index]] {
 			return false
 		}
 	}

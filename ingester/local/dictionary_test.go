@@ -2,12 +2,14 @@ package local
 
 import (
 	"fmt"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/blocks/source"
 	"github.com/varvedb/varve/ingester/head"
+	"github.com/varvedb/varve/pkg/series"
 )
 
 // In the fleet, cluster and pod have few values, node has too many for a dictionary, and no series has a rack.
@@ -69,16 +71,28 @@ func TestFewMatchesLeaveBlocksAlone(t *testing.T) {
 	require.Len(t, src.Cache.columns, 1, "that of the head")
 }
 
-func TestDictionariesStayWithinTheCache(t *testing.T) {
-	db, all := newFleetWithBlock(t)
-	cache := NewCache(2 << 20)
-	req := fleetRequest(t, `temp{cluster="1"}`, all)
-	want := readTSDB(t, db, req)
-	for i := range 100 {
-		req.UsedLabels = append(req.UsedLabels, fmt.Sprintf("%050000d", i))
+// A request may name any labels, and a metric may have many.
+func TestDictionariesAreFewAndSmall(t *testing.T) {
+	db := openEmptyDB(t)
+	var used []string
+	var all []series.LabelBytes
+	for node := range fleetNodes {
+		pairs := []string{"__name__", "temp", "a_long", strings.Repeat(fmt.Sprint(node%100), 500)}
+		for i := range 2 * maxDictionaries {
+			pairs = append(pairs, fmt.Sprintf("l%02d", i), fmt.Sprint(node%50))
+		}
+		all = append(all, series.FromStrings(append(pairs, "node", fmt.Sprint(node))...))
+		used = append(used, fmt.Sprintf("l%02d", fleetNodes-1-node)) // Those that no series has come first.
 	}
-	for range 2 {
-		require.Equal(t, want, read(t, db.source(cache), req))
-		require.Less(t, cache.Size(), cache.limit+1000)
+	db.scrape(0, all...)
+	cache := NewCache(64 << 20)
+	req := fleetRequest(t, `temp{a_long!="", l00!="1", l00!="2", l01!="3"}`, head.Range{Max: hour})
+	req.UsedLabels = used
+	require.Equal(t, readTSDB(t, db, req), read(t, db.source(cache), req))
+	require.Less(t, cache.Size(), int64(fleetNodes*headSeriesBytes))
+	require.Len(t, cache.columns, 1)
+	for _, c := range cache.columns {
+		require.Len(t, c.dictionaries, maxDictionaries)
+		require.Len(t, c.dictionaries["l31"].values, 50)
 	}
 }

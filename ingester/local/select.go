@@ -102,9 +102,7 @@ func (s *selection) close() {
 		b.close()
 	}
 	s.view.Close()
-	for _, c := range s.held {
-		c.users.Add(-1)
-	}
+	s.releaseColumns(0)
 	allBuffers.Put(s.buffers)
 	s.buffers, s.runs, s.homes = nil, nil, nil
 	s.budget.Release(s.reserved)
@@ -225,11 +223,11 @@ func (s *selection) addList(ctx context.Context, l list, b *blockReader, column 
 	filters := listFilters{{}}
 	if column != nil {
 		if filters = column.filtersOf(ctx, s.db.Cache, &l); len(filters) == 0 {
-			return nil
+			return ctx.Err()
 		}
 	}
 	for _, label := range s.req.UsedLabels {
-		if d := s.db.Cache.dictionary(ctx, &l, label); d != nil {
+		if d := s.db.Cache.dictionary(&l, label); d != nil {
 			l.dictionaries = append(l.dictionaries, d)
 		}
 	}

@@ -70,12 +70,13 @@ func (n *node) binary(left, right value) (value, error) {
 // canMergeJoin reports whether two series of the operands match exactly if their IDs are equal.
 func canMergeJoin(e *parser.BinaryExpr, left, right value) bool {
 	m := e.VectorMatching
-	if e.Op == parser.LOR { // The merger keeps a series of the right operand until all with its ID have come from the left.
-		left.IDScheme = cmp.Or(left.IDScheme, left.unionScheme)
+	leftScheme := left.IDScheme
+	if e.Op == parser.LOR { // The merger keeps a right series until all left ones with its ID have passed.
+		leftScheme = cmp.Or(leftScheme, left.unionScheme)
 	}
 	// Streams with the same IDScheme are sorted by ID and divided into parts alike. An ID covers all labels but the
 	// name.
-	comparableIDs := left.IDScheme != "" && left.IDScheme == right.IDScheme
+	comparableIDs := leftScheme != "" && leftScheme == right.IDScheme
 	matchesAllLabels := !m.On && len(m.MatchingLabels) == 0
 	hasGroupModifier := m.Card == parser.CardManyToOne || m.Card == parser.CardOneToMany
 	return comparableIDs && matchesAllLabels && !hasGroupModifier

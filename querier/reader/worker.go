@@ -93,7 +93,8 @@ func newWorker(ctx context.Context, rd *Reader) *worker {
 	w.keepStale = w.inner.IsInstant()
 	// IgnoresTimes implies a single step, so every sample in [mint, maxt] is in its range.
 	w.valuesOnly = !rd.downsampled && w.inner.IgnoresTimes()
-	w.latestOnly = rd.mode == readSamples && w.inner.IsInstant() && w.inner.Steps.Len() == 1
+	decodesAll := rd.mode != readSamples || rd.set.MergesAliases()
+	w.latestOnly = !decodesAll && w.inner.IsInstant() && w.inner.Steps.Len() == 1
 	return w
 }
 
