@@ -74,7 +74,7 @@ func TestFewMatchesLeaveBlocksAlone(t *testing.T) {
 // A request may name any labels, and a metric may have many.
 func TestDictionariesAreFewAndSmall(t *testing.T) {
 	db := openEmptyDB(t)
-	var used []string
+	var matchers, used []string
 	var all []series.LabelBytes
 	for node := range fleetNodes {
 		pairs := []string{"__name__", "temp", "a_long", strings.Repeat(fmt.Sprint(node%100), 500)}
@@ -82,11 +82,12 @@ func TestDictionariesAreFewAndSmall(t *testing.T) {
 			pairs = append(pairs, fmt.Sprintf("l%02d", i), fmt.Sprint(node%50))
 		}
 		all = append(all, series.FromStrings(append(pairs, "node", fmt.Sprint(node))...))
-		used = append(used, fmt.Sprintf("l%02d", fleetNodes-1-node)) // Those that no series has come first.
+		matchers = append(matchers, fmt.Sprintf(`l%02d!="1"`, fleetNodes-1-node)) // Those that no series has come first.
+		used = append(used, fmt.Sprint("absent", node))
 	}
 	db.scrape(0, all...)
 	cache := NewCache(64 << 20)
-	req := fleetRequest(t, `temp{a_long!="", l00!="1", l00!="2", l01!="3"}`, head.Range{Max: hour})
+	req := fleetRequest(t, `temp{a_long!="", l31!="2", `+strings.Join(matchers, ",")+"}", head.Range{Max: hour})
 	req.UsedLabels = used
 	require.Equal(t, readTSDB(t, db, req), read(t, db.source(cache), req))
 	require.Less(t, cache.Size(), int64(fleetNodes*headSeriesBytes))
@@ -95,4 +96,8 @@ func TestDictionariesAreFewAndSmall(t *testing.T) {
 		require.Len(t, c.dictionaries, maxDictionaries)
 		require.Len(t, c.dictionaries["l31"].values, 50)
 	}
+	sel := db.source(cache).newSelection(t.Context(), req)
+	defer sel.close()
+	require.NoError(t, sel.find(t.Context()))
+	require.Len(t, sel.lists[0].dictionaries, maxDictionaries)
 }

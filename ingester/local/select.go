@@ -226,7 +226,7 @@ func (s *selection) addList(ctx context.Context, l list, b *blockReader, column 
 			return ctx.Err()
 		}
 	}
-	for _, label := range s.req.UsedLabels {
+	for _, label := range source.Truncate(s.req.UsedLabels, maxDictionaries) { // list.get goes through all of them.
 		if d := s.db.Cache.dictionary(&l, label); d != nil {
 			l.dictionaries = append(l.dictionaries, d)
 		}
