@@ -145,6 +145,9 @@ func (d *durability) observe(op, path string) {
 	case "write block":
 		for _, meta := range glob(d.t, d.root, "*", "meta.json") {
 			block := filepath.Dir(meta)
+			if filepath.Ext(block) != "" { // A failed deletion has left part of a block.
+				continue
+			}
 			maps.Copy(d.synced, readImage(d.t, block))
 			d.syncDir(filepath.Join(block, "chunks"))
 			d.syncDir(block)
