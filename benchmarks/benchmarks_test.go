@@ -516,6 +516,10 @@ func TestCommands(t *testing.T) {
 			[]string{"site", "--nodes=1", "--duration=2m", "--settle=0s", "--min-cpu=0", store("varve")},
 			[]string{"Query CPU, ms: workloads, memory", "Samples lost per series after SIGTERM | 0", "Failed writes | 0"},
 		},
+		"other queries of a site": {
+			[]string{"site", "--gpus=8", "--duration=5m", "--sets=cluster", "--settle=0s", "--min-cpu=0", store("varve")},
+			[]string{"Query CPU, ms: panel of one node", "All queries, CPU ms"},
+		},
 		"the present": { // Two stores get the same samples, and so must agree.
 			[]string{
 				"site", "--now", "--gpus=8", "--duration=2h", "--stride=10", "--lag=5m", "--missed=0.01", "--renewed=30m",

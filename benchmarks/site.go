@@ -28,7 +28,7 @@ type siteCommand struct {
 	Stride   int           `default:"1" help:"With --gpus, fill the head faster, with this many scrapes in a request."`
 	Repeat   int           `default:"1" help:"Runs per store, in alternating order."`
 	Settle   time.Duration `default:"3s" help:"Pause after writes and restarts. Its CPU time counts toward them."`
-	Sets     []string      `help:"Query sets instead of the usual ones: files, or the names of those in benchmarks/queries."`
+	Sets     []string      `help:"Measure only these query sets: files, or the names of those in benchmarks/queries."`
 	Meter    meter         `embed:""`
 	Present  presentFlags  `embed:""`
 }
@@ -49,6 +49,9 @@ func (c *siteCommand) Validate() error {
 	}
 	if c.Stride < 1 || c.Stride > 1 && c.GPUs == 0 {
 		return errors.New("--stride must be positive, and needs --gpus")
+	}
+	if len(c.Sets) > 0 && !c.Present.Now && (c.Day || c.Stride > 1) {
+		return errors.New("--sets cannot be used with --day, and needs --now to be used with --stride")
 	}
 	if c.Day && c.GPUs > 0 {
 		return errors.New("--day needs whole nodes; for a day of GPUs, use the compact command")
@@ -151,6 +154,9 @@ func (c *siteCommand) measure(
 		}
 		if c.Present.Now {
 			return (&presentRunner{runner: r, lag: c.Present.Lag, epoch: epoch, skew: skew}).measure(ctx, c.Stride)
+		}
+		if len(c.Sets) > 0 {
+			return r.measureOnlyQueries(ctx)
 		}
 		return r.measureHead(ctx, c.Stride)
 	})

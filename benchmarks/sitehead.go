@@ -32,6 +32,22 @@ func (r *runner) measureHead(ctx context.Context, stride int) error {
 	return r.finish()
 }
 
+// measureOnlyQueries fills a head and queries it. It counts no samples, so the store may keep only one replica.
+func (r *runner) measureOnlyQueries(ctx context.Context) error {
+	if err := r.stream.sendUntil(ctx, r.stream.rounds(r.Load.Duration)); err != nil {
+		return err
+	}
+	if r.store.Kind == victoriaMetricsKind {
+		if err := r.store.flush(ctx); err != nil {
+			return err
+		}
+	}
+	if err := r.waitForBackground(ctx); err != nil {
+		return err
+	}
+	return r.measureQueries(ctx)
+}
+
 // restartRounds is the number of rounds that measureRestarts sends.
 const restartRounds = 3
 
