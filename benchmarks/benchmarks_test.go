@@ -549,8 +549,8 @@ func TestCommands(t *testing.T) {
 		},
 		"live GPUs": {
 			[]string{
-				"live", "--gpus=16", "--interval=5s", "--backlog=10s", "--duration=1s", "--refresh=1s", "--cut-after=0",
-				"--sets=recent", "--settle=0s", store("varve"),
+				"live", "--gpus=16", "--interval=5s", "--backlog=1m", "--duration=1s", "--refresh=1s", "--cut-after=0",
+				"--stride=5", "--sets=recent", "--settle=0s", store("varve"),
 			},
 			[]string{"Active series | 4704", "Samples lost per series after SIGKILL | 0", "Failed writes | 0"},
 		},

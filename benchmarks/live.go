@@ -22,6 +22,7 @@ type liveCommand struct {
 	Nodes    int           `default:"250" help:"Nodes of 8 GPUs. An HA pair sends about 23,700 series of each."`
 	GPUs     int           `name:"gpus" help:"Instead of whole nodes, send this many GPUs with 147 metrics each."`
 	Backlog  time.Duration `default:"2h" help:"Time range of the past samples, which are sent as fast as they are accepted."`
+	Stride   int           `default:"1" help:"With --gpus, send the backlog faster: without the GPU model, and with this many scrapes in a request."`
 	Duration time.Duration `default:"45m" help:"How long to go on in real time, at least."`
 	CutAfter time.Duration `default:"1h" help:"Shift Varve's clock so that a block is due this long after the start, and go on until it is uploaded. Set it so that the backlog is sent by then. 0 to disable."`
 	Interval time.Duration `default:"30s" help:"Scrape interval."`
@@ -38,6 +39,9 @@ func (c *liveCommand) Validate() error {
 	}
 	if c.Backlog < c.Interval || c.Settle < 0 || c.CutAfter < 0 || c.GPUs < 0 {
 		return errors.New("--backlog must be at least --interval, and --gpus, --settle and --cut-after not negative")
+	}
+	if c.Stride < 1 || c.Stride > 1 && c.GPUs == 0 {
+		return errors.New("--stride must be positive, and needs --gpus")
 	}
 	if c.CutAfter > 0 && c.Backlog+c.CutAfter <= cutDelay {
 		return fmt.Errorf("--backlog and --cut-after must add up to more than %s, or there is no block to cut", cutDelay)
@@ -80,7 +84,7 @@ func (c *liveCommand) Run(ctx context.Context, targets []*target, stdout io.Writ
 				r.cutAt = time.Now().Add(c.CutAfter)
 				r.skew = skewForCut(r.cutAt).Round(time.Second)
 			}
-			args = []string{"--gpu.model", fmt.Sprint("--clock-skew=", r.skew)}
+			args = []string{fmt.Sprint("--gpu.model=", c.Stride == 1), fmt.Sprint("--clock-skew=", r.skew)}
 		}
 		l, err := r.newLoad()
 		if err != nil {
@@ -116,7 +120,7 @@ type liveRunner struct {
 func (r *liveRunner) now() time.Time { return time.Now().Add(r.skew) }
 
 func (r *liveRunner) newLoad() (l *load, err error) {
-	flags := loadFlags{HA: true, Interval: r.Interval, Batch: 2000, Senders: 1, Tenants: 1}
+	flags := loadFlags{HA: true, Interval: r.Interval, Batch: 2000, Senders: 4, Tenants: 1}
 	start := r.now().Add(-r.Backlog).Truncate(r.Interval).UnixMilli()
 	if r.GPUs > 0 {
 		flags.Profile, flags.Duration = fleet.H100Full, r.Backlog+max(r.Duration, r.CutAfter)+time.Hour
@@ -134,6 +138,7 @@ func (r *liveRunner) newLoad() (l *load, err error) {
 
 func (r *liveRunner) runSite(ctx context.Context) error {
 	for _, step := range []func(context.Context) error{
+		r.sendInStrides,
 		r.sendBacklog,
 		r.runLive,
 		r.checkStored,
@@ -194,8 +199,37 @@ func (r *liveRunner) catchUp(ctx context.Context) error {
 	return nil
 }
 
+// sendInStrides sends all but the last minutes of the backlog, if there is a stride, and then turns the GPU model on.
+func (r *liveRunner) sendInStrides(ctx context.Context) error {
+	if r.Stride == 1 {
+		return nil
+	}
+	s := r.stream
+	s.stride = r.Stride
+	for s.roundStart(s.round+s.stride) < r.now().UnixMilli() {
+		if err := s.sendUntil(ctx, s.round+s.stride); err != nil {
+			return fmt.Errorf("send the backlog: %w", err)
+		}
+	}
+	s.stride = 1
+	if r.store.Kind != varveKind {
+		return nil
+	}
+	if err := r.catchUp(ctx); err != nil {
+		return err
+	}
+	if err := r.store.stop(); err != nil {
+		return err
+	}
+	if err := forgetLateSamples(ctx, r.store); err != nil { // The ruler would compute the model for all of them.
+		return err
+	}
+	r.store.args = append(r.store.args, "--gpu.model=true")
+	return r.store.start(ctx)
+}
+
 func (r *liveRunner) sendBacklog(ctx context.Context) error {
-	start := time.Now()
+	start, samplesBefore := time.Now(), r.samples
 	u, err := r.store.during(func() error { return r.catchUp(ctx) })
 	if err != nil {
 		return fmt.Errorf("send the backlog: %w", err)
@@ -205,7 +239,7 @@ func (r *liveRunner) sendBacklog(ctx context.Context) error {
 	}
 	r.record("Active series", float64(r.stream.series()))
 	r.record("Backlog, minutes until caught up", time.Since(start).Minutes())
-	r.record("Backlog, CPU per sample, µs", 1e6*u.cpu.Seconds()/float64(r.samples))
+	r.record("Backlog, CPU per sample, µs", 1e6*u.cpu.Seconds()/float64(max(1, r.samples-samplesBefore)))
 	r.record("Backlog, retried writes", float64(r.stream.writes.failed))
 	r.recordMemory("Backlog, peak anonymous memory", r.store.memory.peak())
 	return nil
