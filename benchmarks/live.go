@@ -22,7 +22,7 @@ type liveCommand struct {
 	Nodes    int           `default:"250" help:"Nodes of 8 GPUs. An HA pair sends about 23,700 series of each."`
 	GPUs     int           `name:"gpus" help:"Instead of whole nodes, send this many GPUs with 147 metrics each."`
 	Backlog  time.Duration `default:"2h" help:"Time range of the past samples, which are sent as fast as they are accepted."`
-	Stride   int           `default:"1" help:"With --gpus, send the backlog faster: without the GPU model, and with this many scrapes in a request."`
+	Stride   int           `default:"1" help:"Scrapes per request of the backlog. Above 1, the model starts after it."`
 	Duration time.Duration `default:"45m" help:"How long to go on in real time, at least."`
 	CutAfter time.Duration `default:"1h" help:"Shift Varve's clock so that a block is due this long after the start, and go on until it is uploaded. Set it so that the backlog is sent by then. 0 to disable."`
 	Interval time.Duration `default:"30s" help:"Scrape interval."`
