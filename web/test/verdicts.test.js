@@ -24,12 +24,15 @@ test("the command on a failure's page overrules it, and changes only the bills o
     const response = await fetch(`${demo.url}/api/v1/query?${new URLSearchParams({ query, time })}`);
     return (await response.json()).data.result;
   };
-  const bills = async () => {
-    const sums = await query(
-      'sum by (team) (sum_over_time(varve:ledger_team_seconds{state=~"busy|idle|stalled"}[4h]))',
-    );
-    return Object.fromEntries(sums.map((s) => [s.metric.team, Number(s.value[1])]));
+  const chargedBy = async (label, metric, matchers = "") => {
+    const sums = await query(`sum by (${label}) (sum_over_time(${metric}{state=~"busy|idle|stalled"${matchers}}[4h]))`);
+    return Object.fromEntries(sums.map((s) => [s.metric[label], Number(s.value[1])]));
   };
+  const bills = async () => ({
+    teams: await chargedBy("team", "varve:ledger_team_seconds"),
+    onNode: await chargedBy("team", "varve:ledger_gpu_seconds", ', node="gpu-eu-01-node-00008"'),
+    jobs: await chargedBy("workload", "varve:ledger_workload_seconds", ', workload=~"48211|48230"'),
+  });
 
   // A memory error has blocked the Slurm job of the team bio.
   const [blocked] = await query(
@@ -43,12 +46,13 @@ test("the command on a failure's page overrules it, and changes only the bills o
   const overruled = /This failure was overruled\. Verdict 1 was given by anonymous on .+: “what really happened”/;
   await eventually(async () => assert.match(await textOf(link), overruled));
   assert.doesNotMatch(await textOf(link), /No failure has this ID/);
-  // The repair has rebooted the node. That is no failure now, so its services pay until their GPUs are missing.
-  const expected = { ...before, bio: before.bio + Number(blocked.value[1]) };
   const after = await bills();
-  for (const team of Object.keys({ ...expected, ...after })) {
-    const allowed = team === "bio" ? [0] : [0, 60, 120];
-    assert.ok(allowed.includes(after[team] - expected[team]), `${team}: ${after[team]}, not ${expected[team]}`);
+  assert.deepEqual(after.jobs, { ...before.jobs, 48230: before.jobs[48230] + Number(blocked.value[1]) });
+  // The repair has rebooted the node. That is no failure now, so its services pay until their GPUs are missing. Which
+  // teams own them depends on the date.
+  for (const team of Object.keys({ ...before.teams, ...after.teams })) {
+    const change = (part) => (after[part][team] ?? 0) - (before[part][team] ?? 0);
+    assert.equal(change("teams"), change("onNode"), team);
   }
 
   shell(command.replace(/--verdict.*/, "--withdraw --reason=mistaken"));
