@@ -18,6 +18,7 @@ import (
 	"github.com/varvedb/varve/gpu/capacity"
 	"github.com/varvedb/varve/gpu/capacity/billing"
 	"github.com/varvedb/varve/gpu/capacity/org"
+	reports "github.com/varvedb/varve/gpu/capacity/report"
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -64,16 +65,16 @@ func TestOneTeamOfTheDemoOverspends(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			scenario := demo.Scenario{Start: start}
-			settings := &capacity.Settings{Timezone: "UTC", Currency: "USD", Prices: billing.Prices{{PerHour: 2.5}}}
-			reports := capacity.NewHandler(capacity.Options{
-				Settings:       func() *capacity.Settings { return settings },
+			settings := &billing.Settings{Timezone: "UTC", Currency: "USD", Prices: billing.Prices{{PerHour: 2.5}}}
+			handler := capacity.NewHandler(billing.Source{
+				Settings:       func() *billing.Settings { return settings },
 				EvaluationGaps: func(context.Context, string) ([]block.TimeRange, error) { return nil, nil },
 				Now:            func() time.Time { return start },
 				Query:          ledgerOf(t, scenario),
 				Bucket:         objstore.NewInMemBucket(),
 			})
 			varve := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-				reports.ServeHTTP(w, r.WithContext(tenant.NewContext(r.Context(), demoTenant)))
+				handler.ServeHTTP(w, r.WithContext(tenant.NewContext(r.Context(), demoTenant)))
 			})
 			server := httptest.NewServer(varve)
 			defer server.Close()
@@ -88,7 +89,7 @@ func TestOneTeamOfTheDemoOverspends(t *testing.T) {
 
 			w := httptest.NewRecorder()
 			varve(w, httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/?table=budgets", nil))
-			var response struct{ Data capacity.Report }
+			var response struct{ Data reports.Report }
 			require.NoError(t, json.Unmarshal(w.Body.Bytes(), &response))
 			finding := response.Data.Findings[0]
 			// The other eight teams and the three departments are on track.

@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/varvedb/varve/gpu/capacity"
 	"github.com/varvedb/varve/gpu/capacity/billing"
 	"github.com/varvedb/varve/gpu/capacity/org"
 )
@@ -12,13 +11,13 @@ import (
 // capacityFile is a file that holds a part of the settings of reports, with dates in --capacity.timezone.
 type capacityFile struct {
 	name, path string
-	parse      func(into *capacity.Settings, content []byte, location *time.Location) error
+	parse      func(into *billing.Settings, content []byte, location *time.Location) error
 }
 
 func (c capacityFile) flag() string { return "capacity." + c.name + "-file" }
 
 // apply returns a copy of the settings with the file's part replaced.
-func (c capacityFile) apply(settings capacity.Settings, content []byte) (*capacity.Settings, error) {
+func (c capacityFile) apply(settings billing.Settings, content []byte) (*billing.Settings, error) {
 	location, err := time.LoadLocation(settings.Timezone)
 	if err != nil {
 		return nil, err
@@ -30,11 +29,11 @@ func (c capacityFile) apply(settings capacity.Settings, content []byte) (*capaci
 }
 
 func (f *serveCmd) capacityFiles() []capacityFile {
-	parsePrices := func(into *capacity.Settings, content []byte, location *time.Location) (err error) {
+	parsePrices := func(into *billing.Settings, content []byte, location *time.Location) (err error) {
 		into.Prices, err = billing.ParsePriceFile(content, location)
 		return err
 	}
-	parseOrganization := func(into *capacity.Settings, content []byte, location *time.Location) (err error) {
+	parseOrganization := func(into *billing.Settings, content []byte, location *time.Location) (err error) {
 		into.Organization, err = org.Parse(content, location)
 		return err
 	}

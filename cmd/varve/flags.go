@@ -13,7 +13,6 @@ import (
 
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/cmd/varve/cli"
-	"github.com/varvedb/varve/gpu/capacity"
 	"github.com/varvedb/varve/gpu/capacity/billing"
 	"github.com/varvedb/varve/pkg/alias"
 	"github.com/varvedb/varve/pkg/auth"
@@ -170,7 +169,7 @@ type serveCmd struct {
 	// Derived from the flags by the complete method.
 	roles         gossip.Role
 	aliases       []alias.Pair
-	capacity      capacity.Settings
+	capacity      billing.Settings
 	limits        *cli.TenantLimits // At startup.
 	clock         func() time.Time
 	uptime        func() time.Duration // See server.uptime. Only tests set it.
@@ -195,18 +194,18 @@ type capacityFlags struct {
 	} `embed:"" prefix:"capacity." group:"Rules"`
 }
 
-func (f *serveCmd) capacitySettings() (capacity.Settings, error) {
+func (f *serveCmd) capacitySettings() (billing.Settings, error) {
 	c := f.Capacity
 	prices, err := billing.ParsePrices(c.Price)
 	if err != nil {
-		return capacity.Settings{}, err
+		return billing.Settings{}, err
 	}
-	s := capacity.Settings{
+	s := billing.Settings{
 		Timezone: c.Timezone, Prices: prices, EnergyPrice: c.EnergyPrice, Currency: c.Currency, Operator: c.Operator,
 	}
-	// Validate the settings by parsing a request that uses them.
-	_, err = capacity.ParseRequest(url.Values{"energy_price": {fmt.Sprint(c.EnergyPrice)}}, s, f.now())
-	return s, err
+	_, zoneErr := billing.LoadZone(c.Timezone)
+	_, priceErr := billing.ParsePrice(fmt.Sprint(c.EnergyPrice))
+	return s, cmp.Or(zoneErr, priceErr)
 }
 
 // complete validates the parsed flags and fills in the values that are derived from them.

@@ -22,6 +22,8 @@ import (
 
 	"github.com/varvedb/varve/cmd/varve/cli"
 	"github.com/varvedb/varve/gpu/capacity"
+	"github.com/varvedb/varve/gpu/capacity/report"
+	"github.com/varvedb/varve/gpu/capacity/table"
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/bucket/blocktest"
 	"github.com/varvedb/varve/pkg/httpapi"
@@ -166,14 +168,14 @@ departments:
 		require.Regexp(t, "(?m)^"+line, text)
 	}
 
-	response, err := httpapi.Read[capacity.Report](s.post("/api/v1/capacity", url.Values{"range": {"2099-Q4"}}, nil).Body)
+	response, err := httpapi.Read[report.Report](s.post("/api/v1/capacity", url.Values{"range": {"2099-Q4"}}, nil).Body)
 	require.NoError(t, err)
 	report := response.Data
 	require.Equal(t, "teamCost", report.Summary[0].ID)
 	require.InDelta(t, total, report.Summary[0].Value, 0)
 	for id, want := range map[string]cents{"teams": teams, "departments": departments} {
 		got := cents{}
-		table := report.Tables[slices.IndexFunc(report.Tables, func(t *capacity.Table) bool { return t.ID == id })]
+		table := report.Tables[slices.IndexFunc(report.Tables, func(t *table.Table) bool { return t.ID == id })]
 		for _, row := range table.Rows {
 			got.add(t, row[0].(string), fmt.Sprint(row[1]))
 		}

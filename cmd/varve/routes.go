@@ -9,6 +9,7 @@ import (
 	"github.com/varvedb/varve/cluster/gossip"
 	"github.com/varvedb/varve/docs"
 	"github.com/varvedb/varve/gpu/capacity"
+	"github.com/varvedb/varve/gpu/capacity/billing"
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/httpapi"
@@ -155,7 +156,7 @@ func (s *server) addQueryRoutes(t *routeTable) {
 	api(t.queryOneTenant, "status/tsdb")
 
 	// s.ruler is set in every process that runs queries, even without the ruler role.
-	reports := capacity.NewHandler(capacity.Options{
+	reports := capacity.NewHandler(billing.Source{
 		Settings:       s.reportSettings.Load,
 		Query:          s.querier.Evaluate,
 		EvaluationGaps: s.ruler.Model.Gaps,

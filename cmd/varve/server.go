@@ -32,7 +32,7 @@ import (
 	"github.com/varvedb/varve/distributor"
 	"github.com/varvedb/varve/distributor/replicate"
 	"github.com/varvedb/varve/gpu"
-	"github.com/varvedb/varve/gpu/capacity"
+	"github.com/varvedb/varve/gpu/capacity/billing"
 	"github.com/varvedb/varve/ingester"
 	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/bucket"
@@ -90,7 +90,7 @@ type server struct {
 	started  time.Time
 
 	currentLimits  atomic.Pointer[cli.TenantLimits]
-	reportSettings atomic.Pointer[capacity.Settings]
+	reportSettings atomic.Pointer[billing.Settings]
 	priority       func(tenant, metric string) bool // Nil without the GPU model.
 	gpuLabels      func(tenant string) []string     // Likewise.
 

@@ -35,7 +35,7 @@ func (c *company) recompute(from, to int, gpus float64, owner, cause string, sta
 }
 
 func TestReadinessPredictsClosing(t *testing.T) {
-	removePrices := func(c *company) { c.server.opts.Settings().Prices = nil }
+	removePrices := func(c *company) { c.server.source.Settings().Prices = nil }
 	loseTotal := func(c *company) { c.book(3, 4, 1, "team=secret state=busy") }
 	for _, tc := range []struct {
 		name, month, status, reason string
@@ -51,7 +51,7 @@ func TestReadinessPredictsClosing(t *testing.T) {
 			c.post(ClosePath+"?month=2026-03", http.StatusOK)
 		}},
 		{"invalid file", "2026-03", "blocked", "the file is invalid", func(c *company) {
-			c.server.opts.Reload = func() error { return errors.New("the file is invalid") }
+			c.server.source.Reload = func() error { return errors.New("the file is invalid") }
 		}},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
@@ -88,7 +88,7 @@ func TestReadinessPredictsClosing(t *testing.T) {
 
 func TestProvisionalMonthIsWaitedFor(t *testing.T) {
 	c := newCompanyWithMove(t)
-	c.server.opts.EvaluationGaps = func(context.Context, string) ([]block.TimeRange, error) {
+	c.server.source.EvaluationGaps = func(context.Context, string) ([]block.TimeRange, error) {
 		return []block.TimeRange{{From: monday.UnixMilli(), To: monday.Add(time.Hour).UnixMilli()}}, nil
 	}
 	got := c.readiness("2026-03")
@@ -99,7 +99,7 @@ func TestProvisionalMonthIsWaitedFor(t *testing.T) {
 func TestRestrictedCredentialReloadsNoFile(t *testing.T) {
 	c := newCompanyWithMove(t)
 	reloads := 0
-	c.server.opts.Reload = func() error { reloads++; return nil }
+	c.server.source.Reload = func() error { reloads++; return nil }
 	c.readiness("2026-03", ofTeam("bees"))
 	require.Zero(t, reloads)
 	c.readiness("2026-03")

@@ -31,7 +31,7 @@ import (
 type budgetSite struct {
 	*store
 	location *time.Location
-	settings Settings
+	settings billing.Settings
 	bucket   objstore.Bucket
 	now      time.Time
 	gaps     []block.TimeRange
@@ -45,7 +45,7 @@ func newBudgetSite(t *testing.T, zone, prices, organization string) *budgetSite 
 	location, err := time.LoadLocation(zone)
 	require.NoError(t, err)
 	s := &budgetSite{store: newStore(t), location: location, bucket: objstore.NewInMemBucket()}
-	s.settings = Settings{Timezone: zone, Currency: "EUR"}
+	s.settings = billing.Settings{Timezone: zone, Currency: "EUR"}
 	s.settings.Prices, err = billing.ParsePriceFile([]byte(prices), location)
 	require.NoError(t, err)
 	s.settings.Organization, err = org.Parse([]byte(organization), location)
@@ -110,8 +110,8 @@ func (s *budgetSite) request(path string, code int) string {
 		ctx = tenant.Restrict(ctx, matchers)
 	}
 	w := httptest.NewRecorder()
-	NewHandler(Options{
-		Settings: func() *Settings { return &s.settings }, Reload: func() error { return nil },
+	NewHandler(billing.Source{
+		Settings: func() *billing.Settings { return &s.settings }, Reload: func() error { return nil },
 		EvaluationGaps: func(context.Context, string) ([]block.TimeRange, error) { return s.gaps, nil },
 		Query:          s.loggedQuery, Bucket: s.bucket, Now: func() time.Time { return s.now },
 	}).ServeHTTP(w, httptest.NewRequestWithContext(ctx, http.MethodPost, path, nil))
@@ -130,7 +130,7 @@ func (s *budgetSite) rows(table, params, columns string) (rows []string) {
 	for _, row := range s.read("table=" + table + "&" + params).records(table) {
 		var cells []string
 		for id := range strings.FieldsSeq(columns) {
-			cell := row.text(id)
+			cell := row.Text(id)
 			if v, ok := row[id].(float64); ok {
 				cell = strings.TrimSuffix(fmt.Sprintf("%.2f", v), ".00")
 			}
@@ -143,8 +143,13 @@ func (s *budgetSite) rows(table, params, columns string) (rows []string) {
 
 // overview reads the accounts as the ruler does.
 func (s *budgetSite) overview() *spending.Overview {
-	book := billing.Book{Prices: s.settings.Prices, Currency: "EUR", Organization: s.settings.Organization}
-	book.Tenant, book.End, book.Now, book.EvaluationGaps = "acme", s.now, s.now, s.gaps
+	source := billing.Source{
+		Settings: func() *billing.Settings { return &s.settings }, Now: func() time.Time { return s.now },
+		EvaluationGaps: func(context.Context, string) ([]block.TimeRange, error) { return s.gaps, nil },
+	}
+	book, err := source.Open(tenant.NewContext(s.t.Context(), "acme"))
+	require.NoError(s.t, err)
+	book.End = s.now
 	o, err := spending.Read(s.t.Context(), s.bucket, s.query, book)
 	require.NoError(s.t, err)
 	return o
@@ -234,7 +239,7 @@ func TestBudgetsInEachFormat(t *testing.T) {
 		"table=budgets&currency=USD":    "budgets are in EUR",
 		"table=budgets&team=x":          "the ledger has no team",
 		"table=budgets&department=x":    "has no department",
-		"table=users&department=x":      "department does not apply to the table users",
+		"table=racks&department=x":      "department does not apply to the table racks",
 		"table=growth&department=none":  "other than none",
 		"table=growth":                  "needs a team or a department",
 		"table=growth&department=sales": "has no department",
@@ -414,7 +419,7 @@ func TestBudgetsOfAMonthIgnoreTheRequestsZone(t *testing.T) {
 		for _, params := range []string{"range=2026-02", "range=last-month", "end=2026-03-01"} {
 			params += "&team=a&timezone=" + zone
 			assert.Equal(t, []string{"2026-02|1344"}, s.rows("budgets", params, "period spent"), params)
-			assert.Equal(t, "1 exceeded", s.read(params).finding(budgetsTable).Answer, params)
+			assert.Equal(t, "1 exceeded", s.read(params).finding("budgets").Answer, params)
 		}
 	}
 }

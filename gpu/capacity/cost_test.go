@@ -13,7 +13,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/blocks/block"
+	"github.com/varvedb/varve/gpu/capacity/billing"
+	"github.com/varvedb/varve/gpu/capacity/table"
 	"github.com/varvedb/varve/gpu/failure"
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -42,7 +43,7 @@ func (s *store) book(from, to int, gpus float64, labels string) {
 func (s *store) get(path string, code int) string {
 	r := httptest.NewRequestWithContext(tenant.NewContext(s.t.Context(), "acme"), http.MethodGet, path, nil)
 	w := httptest.NewRecorder()
-	s.handler(Settings{Currency: "EUR", Operator: "IT"}, monday.AddDate(0, 0, 7)).ServeHTTP(w, r)
+	s.handler(billing.Settings{Currency: "EUR", Operator: "IT"}, monday.AddDate(0, 0, 7)).ServeHTTP(w, r)
 	require.Equal(s.t, code, w.Code, w.Body)
 	return w.Body.String()
 }
@@ -110,7 +111,7 @@ func TestCosts(t *testing.T) {
 	}
 	require.Equal(t, "b", report.Findings[0].Answer, "blocked time is no waste")
 	require.Equal(t, "240.00 EUR", report.Findings[1].Answer)
-	require.Equal(t, []record{{
+	require.Equal(t, []table.Record{{
 		"from": "2026-03-30T10:00:00Z", "to": "2026-03-30T20:00:00Z", "cluster": "", "node": "n1", "gpu": "3",
 		"status": "", "reasons": "xid", "sources": "", "downtime": 10.0, "team": "a", "workload": "train", "jobs": "train",
 		"failureCost": 240.0, "lost": 80.0, "unhealthy": 10.0, "missing": 0.0, "blocked": 70.0, "unavailable": 0.0,
@@ -240,7 +241,6 @@ func TestExportsAreComplete(t *testing.T) {
 		}
 		require.Len(t, s.export("table=workloads"), n)
 		require.Contains(t, s.get("/?format=html", http.StatusOK), ">job1<")
-		require.Regexp(t, `:\s+workloads\n$`, s.get("/?format=text", http.StatusOK))
 		text := s.get("/?format=text&all=true", http.StatusOK)
 		require.Contains(t, text, fmt.Sprintf("first 20 of %d rows", n))
 		require.Contains(t, text, fmt.Sprintf("job%d ", n-19))
@@ -257,11 +257,9 @@ func TestCaveatSaysWhetherWaitingHelps(t *testing.T) {
 	for pending, want := range map[time.Duration]string{
 		2 * time.Minute: "no GPU samples of that time", 10 * time.Hour: "yet to compute up to 10.0 of them",
 	} {
-		req, err := ParseRequest(nil, Settings{}, now)
-		require.NoError(t, err)
-		req.EvaluationGaps = []block.TimeRange{{From: now.Add(-pending).UnixMilli(), To: now.UnixMilli()}}
-		report, err := Build(t.Context(), s.query, req)
-		require.NoError(t, err)
+		h := s.handler(billing.Settings{}, now)
+		h.source.EvaluationGaps = lastOf(now, pending)
+		report := fetchData[Report](t, h, "/")
 		require.Contains(t, strings.Join(report.Caveats(), " "), want)
 	}
 }

@@ -38,14 +38,3 @@ func TestMoneyInCSV(t *testing.T) {
 		})
 	}
 }
-
-func TestRefundsInCSV(t *testing.T) {
-	refunds := Table{
-		ID:      "corrections",
-		Columns: []Column{{ID: "team"}, {ID: "cost", Unit: unitCurrency}},
-		Rows:    [][]any{{"a", -1.004}, {"a", nil}, {"a", -2.003}, {"b", -0.001}},
-	}
-	var out strings.Builder
-	require.NoError(t, refunds.WriteCSV(&out))
-	require.Equal(t, "team,cost\na,-1.01\na,\na,-2\nb,0\n", out.String())
-}

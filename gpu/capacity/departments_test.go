@@ -30,10 +30,10 @@ type company struct {
 
 func newCompany(t *testing.T, perHour float64, file string) *company {
 	s := newStore(t)
-	settings := Settings{Timezone: "Europe/Berlin", Currency: "EUR", Prices: billing.Prices{{PerHour: perHour}}}
+	settings := billing.Settings{Timezone: "Europe/Berlin", Currency: "EUR", Prices: billing.Prices{{PerHour: perHour}}}
 	c := &company{store: s, server: s.handler(settings, monday.AddDate(0, 3, 0))}
-	c.server.opts.Reload = func() error { return nil }
-	c.server.opts.Query = s.restrictedQuery
+	c.server.source.Reload = func() error { return nil }
+	c.server.source.Query = s.restrictedQuery
 	c.organize(file)
 	return c
 }
@@ -47,7 +47,7 @@ func (c *company) organize(file string) {
 		chart, err = org.Parse([]byte(file), berlin)
 		require.NoError(c.t, err)
 	}
-	c.server.opts.Settings().Organization = chart
+	c.server.source.Settings().Organization = chart
 }
 
 // use books one GPU, and adds it to the control total.
@@ -160,8 +160,10 @@ func TestBillsOfOneDepartment(t *testing.T) {
 		}
 		require.Equal(t, []string{"research|26"}, c.rows(ofMarch+"departments&department=research", "department cost"))
 		require.Equal(t, []string{"|2"}, c.rows(ofMarch+"departments&department=none", "department cost"))
-		require.Equal(t, []string{"ants|5|0||products"},
-			c.rows(ofMarch+"teams&department=products", "team busy blocked energy department"))
+		for department, want := range map[string]string{"products": "ants|5|0|0|products", "research": "ants|3|1|1|research"} {
+			require.Equal(t, []string{want},
+				c.rows(ofMarch+"teams&team=ants&department="+department, "team busy blocked energy department"))
+		}
 
 		page := fetchData[Report](t, c.server, "/?"+ofMarch+"chargeback&department=research&limit=1&offset=1")
 		require.Equal(t, []string{"ants | 6"}, page.lines("chargeback", "team cost"))
@@ -176,9 +178,8 @@ func TestBillsOfOneDepartment(t *testing.T) {
 	})
 	t.Run("refusals", func(t *testing.T) {
 		for params, want := range map[string]string{
-			"department=research":                         "does not apply to a report without a table",
-			"department=research&table=correction-totals": "does not apply to the table correction-totals",
-			"department=secret&table=chargeback":          "has no department",
+			"department=research&table=failures": "does not apply to the table failures",
+			"department=secret&table=chargeback": "has no department",
 		} {
 			require.Contains(t, c.post("/?range=2026-03&"+params, http.StatusBadRequest), want)
 		}

@@ -106,14 +106,14 @@ func TestRelabeledFailureChangesNoBill(t *testing.T) {
 	post := poster(t, h)
 	post(ClosePath+"?month=2026-03", http.StatusOK)
 	bills := func() (text string) {
-		for _, table := range []string{"months", "teams", "corrections", focusTable} {
+		for _, table := range []string{"months", "teams", "corrections", "focus"} {
 			text += post("/?range=this-year&format=csv&table="+table, http.StatusOK)
 		}
 		return text
 	}
 	want := bills()
 	require.Contains(t, want, "2026-03,closed,a,2,0,2")
-	h.opts.Query = after.query
+	h.source.Query = after.query
 	require.Equal(t, want, bills())
 }
 

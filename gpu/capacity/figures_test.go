@@ -2,7 +2,6 @@ package capacity
 
 import (
 	"context"
-	"encoding/json"
 	"net/http"
 	"net/http/httptest"
 	"slices"
@@ -48,9 +47,9 @@ func newTwoMonths(t *testing.T, stateInMarch string) *store {
 
 // closeMarch returns a handler for which March is closed at a price of 2.
 func closeMarch(t *testing.T) *Handler {
-	settings := Settings{Currency: "EUR", Operator: "IT", Prices: billing.Prices{{PerHour: 2}}}
+	settings := billing.Settings{Currency: "EUR", Operator: "IT", Prices: billing.Prices{{PerHour: 2}}}
 	h := newTwoMonths(t, ledger.Idle).handler(settings, monday.AddDate(0, 0, 40))
-	h.opts.Reload = func() error { return nil }
+	h.source.Reload = func() error { return nil }
 	serve(t, h, http.MethodPost, ClosePath+"?month=2026-03")
 	return h
 }
@@ -64,7 +63,7 @@ func (r *Report) finding(id string) Finding {
 
 func TestCorrectionChangesOnlyWhatIsOwed(t *testing.T) {
 	h := closeMarch(t)
-	h.opts.Query = newTwoMonths(t, ledger.Blocked).query // A verdict has waived geo's 168 hours in March.
+	h.source.Query = newTwoMonths(t, ledger.Blocked).query // A verdict has waived geo's 168 hours in March.
 	for _, c := range []struct {
 		name, params string
 		teams        []string // The team, its cost, its idle and blocked hours, and the cost of its waste.
@@ -89,7 +88,7 @@ func TestCorrectionChangesOnlyWhatIsOwed(t *testing.T) {
 				for _, state := range []string{ledger.Idle, ledger.Blocked} {
 					sum := 0.0
 					for _, row := range report.records(id) {
-						sum += row.number(state)
+						sum += row.Number(state)
 					}
 					require.Equal(t, report.figure(state), sum, "%s in %s", state, id)
 				}
@@ -104,7 +103,7 @@ func TestCorrectionChangesOnlyWhatIsOwed(t *testing.T) {
 	})
 	t.Run("the bill stands in for a ledger that is gone", func(t *testing.T) {
 		serve(t, h, http.MethodPost, ClosePath+"?month=2026-04&force=true")
-		h.opts.Query = newStore(t).query
+		h.source.Query = newStore(t).query
 		report := fetchData[Report](t, h, "/?range=2026-03")
 		require.Equal(t, []string{"geo | 336 | 0 | 168"}, report.lines("teams", "team cost idle blocked"))
 	})
@@ -114,7 +113,7 @@ func TestHeadlineSaysWhatItRanksBy(t *testing.T) {
 	s := newStore(t)
 	s.book(0, 93, 8, "team=geo workload=g model=T4 state=idle")
 	s.book(0, 37, 10, "team=chem workload=c model=H100 state=stalled")
-	h := s.handler(Settings{Currency: "EUR"}, afterHours(100))
+	h := s.handler(billing.Settings{Currency: "EUR"}, afterHours(100))
 	for _, c := range []struct{ name, params, basis, team string }{
 		{"prices", "price=T4=0.5&price=H100=4", "cost", "chem"},
 		{"no prices", "", "GPU-hours", "geo"},
@@ -169,8 +168,8 @@ func TestHiddenFiguresAreAbsent(t *testing.T) {
 		s.book(hour, hour+1, 1, bio+"state=unhealthy"+id)
 		s.book(hour, hour+1, 1, place+"state=unavailable"+id)
 	}
-	h := s.handler(Settings{Currency: "EUR", Prices: billing.Prices{{PerHour: 2}}}, afterHours(10))
-	h.opts.Query = s.restrictedQuery
+	h := s.handler(billing.Settings{Currency: "EUR", Prices: billing.Prices{{PerHour: 2}}}, afterHours(10))
+	h.source.Query = s.restrictedQuery
 
 	const ownerless = "- | - | - | - | - | - | - | -"
 	for _, c := range []struct{ name, restriction, params, figures, findings string }{
@@ -193,7 +192,7 @@ func TestHiddenFiguresAreAbsent(t *testing.T) {
 			var figures, findings []string
 			for _, id := range strings.Fields("free unavailable unattributedCost fragmentation") {
 				i := slices.IndexFunc(report.Summary, func(f Figure) bool { return f.ID == id })
-				figures = append(figures, report.format(Column{}, report.Summary[i].Value))
+				figures = append(figures, formatCell(report.Summary[i].Value))
 			}
 			figures = append(figures, report.lines("offenders", "failures recentFailures")[0],
 				report.lines("periods", "free")[0], report.lines("failures", "unavailable")[0])
@@ -211,7 +210,7 @@ func TestHiddenFiguresAreAbsent(t *testing.T) {
 func TestEstimateCannotPassForABill(t *testing.T) {
 	h := closeMarch(t)
 	paths := []string{"/?format=json", "/?format=text", "/?format=html", RunsPath + "?"}
-	ids := []string{focusTable, runsTable}
+	ids := []string{"focus", "runs"}
 	for _, table := range fetchData[Report](t, h, "/").Tables {
 		ids = append(ids, table.ID)
 	}
@@ -233,13 +232,8 @@ func TestEstimateCannotPassForABill(t *testing.T) {
 		trial("table=focus&format=csv"))
 	require.Contains(t, trial("format=html"), "<h1>GPU capacity estimate</h1>")
 
-	// The command line writes its CSV from the JSON.
-	var response struct{ Data Report }
-	require.NoError(t, json.Unmarshal([]byte(trial("table=teams")), &response))
-	require.True(t, response.Data.IsEstimate)
-	var out strings.Builder
-	require.NoError(t, response.Data.Tables[0].WriteCSV(&out))
-	require.Equal(t, trial("table=teams&format=csv"), out.String())
+	require.Contains(t, trial("table=teams"), `"estimate":true`)
+	require.Regexp(t, `^\["This is an estimate.*\]\nteam,cost,`, trial("table=teams&format=csv&notes=true"))
 }
 
 // Commit 085100e6 recorded neither "global_step" nor "upper_bound". It reported goodput as a bound, and redone work as
@@ -260,7 +254,7 @@ func TestRunsOfAnEarlierBuild(t *testing.T) {
 			s := newStore(t)
 			s.hold(0, 3, 1, "workload=w", c.info)
 			s.during(0, 1, time.Hour.Seconds(), run.MetricSeconds, "workload=w phase=starting")
-			got := fetchData[runs.Page](t, s.handler(Settings{}, afterHours(24)), runsOnMonday).Runs[0]
+			got := fetchData[runs.Page](t, s.handler(billing.Settings{}, afterHours(24)), runsOnMonday).Runs[0]
 			require.Equal(t, 0.75, got.Goodput)
 			require.Equal(t, c.isBound, got.GoodputIsUpperBound)
 			require.Equal(t, c.redone, got.Phases[run.Redone])

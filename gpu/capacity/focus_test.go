@@ -232,7 +232,7 @@ func TestFOCUSFollowsTheSpecification(t *testing.T) {
 	c := newCompanyWithMove(t) // Its settings name no operator.
 	prices, err := billing.ParsePrices([]string{"T4=0", "H100=3.3333333", "0.334"})
 	require.NoError(t, err)
-	c.server.opts.Settings().Prices = prices
+	c.server.source.Settings().Prices = prices
 	c.use(50, 54, "ants", "busy")
 	for i, owner := range []string{
 		`team=a,"b" model=H100 state=stalled`, "team=bees model=T4 state=idle", "model=H100 state=free", "state=busy",

@@ -35,8 +35,8 @@ func newFleetWithSecret(t *testing.T, load float64, isFaulty bool) *Handler {
 		s.expose(minutes(65, 181), 79, "DCGM_FI_DEV_XID_ERRORS%s", secret)
 	}
 	s.record(all.Start, all.End, testStep)
-	h := s.handler(Settings{Currency: "EUR", Prices: billing.Prices{{PerHour: 2}}}, all.End)
-	h.opts.Query = s.restrictedQuery
+	h := s.handler(billing.Settings{Currency: "EUR", Prices: billing.Prices{{PerHour: 2}}}, all.End)
+	h.source.Query = s.restrictedQuery
 	return h
 }
 
@@ -77,13 +77,13 @@ func TestReportIsIndependentOfWhatMatchersExclude(t *testing.T) {
 			t.Run(m.String(), func(t *testing.T) {
 				assert.Equal(t, answers(t, busy, m), answers(t, idle, m))
 				// A failure has no owner, so only a matcher on hardware excludes it.
-				if slices.Contains(strings.Fields(hardwareLabels), c.label) {
+				if slices.Contains(strings.Fields("cluster model rack node gpu uuid"), c.label) {
 					assert.Equal(t, answers(t, busy, m), answers(t, faulty, m))
 				}
 				report := fetchData[Report](t, busy, "/?"+onMonday, m)
 				figures := map[string]string{}
 				for _, f := range report.Summary {
-					figures[f.ID] = report.format(Column{}, f.Value)
+					figures[f.ID] = formatCell(f.Value)
 				}
 				assert.Equal(t, c.busy, figures["busy"])
 				assert.Equal(t, c.utilization, figures["utilization"])

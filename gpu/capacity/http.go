@@ -1,27 +1,25 @@
+// Package capacity serves the HTTP API of reports on the GPU ledger: capacity, costs, failures, runs and suspect nodes.
+// It parses requests and writes responses. Package report has the tables, and package billing the bills. See
+// docs/guides/capacity.md.
 package capacity
 
 import (
-	"bytes"
 	"cmp"
 	"context"
-	"math"
+	"encoding/json"
+	jsonv2 "encoding/json/v2"
+	"io"
 	"net/http"
 	"net/url"
 	"slices"
-	"strconv"
 	"strings"
 	"time"
 
-	"github.com/thanos-io/objstore"
-
-	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/gpu/capacity/billing"
-	"github.com/varvedb/varve/gpu/capacity/purchase"
+	"github.com/varvedb/varve/gpu/capacity/report"
 	"github.com/varvedb/varve/gpu/capacity/runs"
-	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/httpapi"
-	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 )
@@ -29,8 +27,8 @@ import (
 // Handler serves reports at any path but those below. The caller must authorize requests and put their tenant into the
 // context.
 type Handler struct {
-	opts Options
-	gate *fair.Gate
+	source billing.Source
+	gate   *fair.Gate
 }
 
 // The other endpoints of Handler; see docs/reference/http-api.md.
@@ -43,31 +41,14 @@ const (
 	ReopenPath   = "/api/v1/admin/billing/reopen"
 )
 
-// Options are the dependencies of a Handler. All but Omissions are required.
-type Options struct {
-	// Settings returns the current defaults of requests.
-	Settings func() *Settings
-	// Reload brings the settings up to date, or says why they are not. Clients see the error, so it must not quote a
-	// file, which may have other tenants' entries.
-	Reload func() error
-	Query  rules.QueryFunc
-	// EvaluationGaps returns the time ranges in which a tenant's ledger has yet to be recomputed.
-	EvaluationGaps func(ctx context.Context, tenant string) ([]block.TimeRange, error)
-	// Omissions returns those in which it has been left as it is.
-	Omissions func(ctx context.Context, tenant string) ([]tally.Omission, error)
-	// Bucket holds the statements, which are the bills of closed months.
-	Bucket objstore.Bucket
-	Now    func() time.Time
-}
-
 // maxConcurrent limits the requests that are served at once. Further requests wait their tenant's turn.
 const maxConcurrent = 4
 
 // NewHandler returns a handler.
-func NewHandler(opts Options) *Handler {
+func NewHandler(source billing.Source) *Handler {
 	// Requests choose only the range, up to tally.MaxLength, and label values. The limits on memory and time still apply.
-	opts.Query = opts.Query.AsInternal()
-	return &Handler{opts: opts, gate: fair.NewGate(maxConcurrent, nil)}
+	source.Query = source.Query.AsInternal()
+	return &Handler{source: source, gate: fair.NewGate(maxConcurrent, nil)}
 }
 
 func (h *Handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
@@ -95,16 +76,18 @@ func (h *Handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set("Content-Security-Policy", "default-src 'none'; style-src 'unsafe-inline'")
 	if doc, ok := result.(document); ok {
 		w.Header().Set("Content-Type", doc.contentType)
-		_, _ = w.Write(doc.body) // This fails only if the client has disconnected.
+		if err := doc.write(w); err != nil {
+			panic(http.ErrAbortHandler) // The status has been sent, so only a broken response can tell the client.
+		}
 		return
 	}
 	httpapi.WriteData(w, result)
 }
 
-// document is a result in another format than JSON.
+// document is a result that writes itself.
 type document struct {
 	contentType string
-	body        []byte
+	write       func(io.Writer) error
 }
 
 // admit parses the form, and calls serve in the tenant's turn.
@@ -120,27 +103,13 @@ func (h *Handler) admit(r *http.Request, serve func(*http.Request) (any, error))
 	return serve(r)
 }
 
-// newRequest returns a request for the context's tenant, without its statements.
-func (h *Handler) newRequest(ctx context.Context, params url.Values) (Request, error) {
-	name, _ := tenant.FromContext(ctx) // The caller guarantees one.
-	settings := *h.opts.Settings()
-	settings.Prices = settings.Prices.OfTenant(name)
-	settings.Organization = settings.Organization.OfTenant(name)
-	req, err := ParseRequest(params, settings, h.opts.Now())
+// parse returns a request for the context's tenant, without its statements.
+func (h *Handler) parse(ctx context.Context, params url.Values) (*request, error) {
+	book, err := h.source.Open(ctx)
 	if err != nil {
-		return req, err
+		return nil, err
 	}
-	req.Tenant = name
-	req.Restriction = tenant.RestrictionFromContext(ctx).Selector
-	// If the gaps are unknown, reports still work but are provisional throughout, and closing a month needs force.
-	req.EvaluationGaps, err = h.opts.EvaluationGaps(ctx, name)
-	if err == nil && h.opts.Omissions != nil { // Second, because a gap turns into an omission.
-		req.Omissions, err = h.opts.Omissions(ctx, name)
-	}
-	if err != nil { // Any hour may be affected.
-		req.EvaluationGaps = []block.TimeRange{{To: math.MaxInt64}}
-	}
-	return req, nil
+	return parseRequest(params, book)
 }
 
 // serveMonth closes or reopens a month, or says whether it can be closed, with the server's own settings.
@@ -158,131 +127,88 @@ func (h *Handler) serveMonth(r *http.Request) (any, error) {
 	// ignores the error. A restricted credential gets no checks, so it has no reason to reload the server's files.
 	var obstacle error
 	if skipsChecks := r.URL.Path == ClosingPath && tenant.RestrictionFromContext(ctx).Selector != ""; !skipsChecks {
-		if err := h.opts.Reload(); err != nil {
+		if err := h.source.Reload(); err != nil {
 			obstacle = series.Errorf(series.Invalid, "cannot close %s: %w", month, err)
 		}
 	}
 
-	req, err := h.newRequest(ctx, url.Values{"range": {month}})
+	req, err := h.parse(ctx, url.Values{"range": {month}})
 	if err != nil {
 		return nil, err
 	}
+	book := &req.report.Book
 	switch {
 	case r.URL.Path == ClosingPath:
-		return req.Readiness(ctx, h.opts.Bucket, h.opts.Query, obstacle)
+		return book.Readiness(ctx, h.source.Bucket, h.source.Query, obstacle)
 	case r.URL.Path == ReopenPath:
-		return req.Reopen(ctx, h.opts.Bucket, h.opts.Query, force)
+		return book.Reopen(ctx, h.source.Bucket, h.source.Query, force)
 	case obstacle != nil:
 		return nil, obstacle
 	}
-	return req.Close(ctx, h.opts.Bucket, h.opts.Query, force)
+	return book.Close(ctx, h.source.Bucket, h.source.Query, force)
 }
+
+// runsPerPage is the default limit at RunsPath.
+const runsPerPage = "50"
 
 // render serves the endpoints that change nothing: suspects, runs, prices and reports.
 func (h *Handler) render(r *http.Request) (any, error) {
-	ctx := r.Context()
-	params := r.Form
+	ctx, params := r.Context(), r.Form
 	if r.URL.Path == RunsPath {
-		params.Set("table", runsTable)
+		params.Set("table", report.Runs)
 		params.Set("limit", cmp.Or(params.Get("limit"), runsPerPage))
 	}
-	req, err := h.newRequest(ctx, params)
+	req, err := h.parse(ctx, params)
 	if err != nil {
 		return nil, err
 	}
-	if r.URL.Path == SuspectsPath {
-		return FindSuspects(ctx, h.opts.Query, req.Scope)
-	}
-
-	// The budgets have a range of their own, for which they load the statements.
-	if req.Table != budgetsTable || r.URL.Path == PricesPath {
-		if err := req.Load(ctx, h.opts.Bucket); err != nil {
+	book := req.report.Book
+	switch r.URL.Path {
+	case SuspectsPath:
+		return report.FindSuspects(ctx, h.source.Query, book.Scope)
+	case RunsPath, PricesPath:
+		if err := book.Load(ctx, h.source.Bucket); err != nil {
 			return nil, err
 		}
+		if r.URL.Path == PricesPath {
+			return book.Schedule(ctx, h.source.Query, params["model"])
+		}
+		return runs.List(ctx, h.source.Bucket, h.source.Query, book, req.report.Runs, req.report.Limit)
 	}
+	built, err := report.Build(ctx, h.source, req.report)
+	if err != nil {
+		return nil, err
+	}
+	return req.documentOf(built), nil
+}
 
-	if r.URL.Path == RunsPath {
-		return runs.List(ctx, h.opts.Bucket, h.opts.Query, req.Book, req.runs, req.limit)
-	}
-	if r.URL.Path == PricesPath {
-		return req.Schedule(ctx, h.opts.Query, params["model"])
-	}
-
-	width, err := parseWidth(params.Get("width"))
-	if err != nil {
-		return nil, err
-	}
-	showsQueries, err := httpapi.BoolParam(params, "promql", false)
-	if err != nil {
-		return nil, err
-	}
-	report, err := h.report(ctx, req)
-	if err != nil {
-		return nil, err
-	}
-	var contentType string
-	var out bytes.Buffer
-	switch format := params.Get("format"); format {
-	case "", "json":
-		return report, nil
+// documentOf returns a report in the request's format.
+func (r *request) documentOf(built *report.Report) document {
+	switch r.report.Format {
 	case "text":
-		contentType = "text/plain; charset=utf-8"
-		write := report.WriteText
-		if req.Table != "" {
-			write = report.writeTableAsText
-		} else if req.isBrief {
-			write = report.writeBrief
-		}
-		err = write(&out, width, showsQueries)
+		return document{"text/plain; charset=utf-8", func(w io.Writer) error { return built.WriteText(w, r.text) }}
 	case "html":
-		contentType = "text/html; charset=utf-8"
-		err = report.writeHTML(&out)
+		return document{"text/html; charset=utf-8", built.WriteHTML}
 	case "csv":
-		if req.Table == "" {
-			return nil, series.Errorf(series.Invalid, "format csv needs a table, such as teams or focus")
-		}
-		contentType = "text/csv; charset=utf-8"
-		err = report.Tables[0].WriteCSV(&out) // Build has kept only the requested table.
-	default:
-		err = series.Errorf(series.Invalid, "format must be json, text, csv or html, got %q", format)
+		return document{"text/csv; charset=utf-8", func(w io.Writer) error {
+			if r.hasNotes {
+				if err := writeJSONLine(w, append([]string{}, built.Caveats()...)); err != nil {
+					return err
+				}
+			}
+			return built.Tables[0].WriteCSV(w)
+		}}
 	}
-	return document{contentType: contentType, body: out.Bytes()}, err
+	return document{"application/json", func(w io.Writer) error {
+		return writeJSONLine(w, httpapi.Response[*report.Report]{Status: httpapi.Success, Data: built})
+	}}
 }
 
-// report builds a report. Some tables need none of the usual queries.
-func (h *Handler) report(ctx context.Context, req Request) (*Report, error) {
-	switch req.Table {
-	case budgetsTable:
-		return h.reportOfBudgets(ctx, req)
-	case growthTable:
-		return h.reportOfGrowth(ctx, req)
-	case purchaseTable:
-		plan, err := purchase.Make(ctx, h.opts.Query, req.Book, req.purchase)
-		if err != nil {
-			return nil, err
-		}
-		return req.reportOfPlan(plan), nil
-	case runsTable:
-		page, err := runs.List(ctx, h.opts.Bucket, h.opts.Query, req.Book, req.runs, req.limit)
-		if err != nil {
-			return nil, err
-		}
-		return req.reportOfRuns(page), nil
+// writeJSONLine writes what json.Encoder would, without holding all of it.
+func writeJSONLine(w io.Writer, value any) error {
+	if err := jsonv2.MarshalWrite(w, value, json.DefaultOptionsV1()); err != nil {
+		return err
 	}
-	report, err := Build(ctx, h.opts.Query, req)
-	if err != nil || req.Table != "" {
-		return report, err
-	}
-	return report, h.addBudgets(ctx, req, report)
-}
-
-func parseWidth(text string) (int, error) {
-	if text == "" {
-		return DefaultWidth, nil
-	}
-	width, err := strconv.Atoi(text)
-	if err != nil || width < MinWidth {
-		return 0, series.Errorf(series.Invalid, "width must be an integer of at least %d, got %.80q", MinWidth, text)
-	}
-	return width, nil
+	_, err := io.WriteString(w, "\n")
+	return err
 }

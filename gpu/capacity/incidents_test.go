@@ -10,7 +10,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/gpu/failure"
 	"github.com/varvedb/varve/gpu/ledger"
 )
@@ -77,7 +76,7 @@ func TestPowerCutIsOneIncident(t *testing.T) {
 
 	report := s.report("", all.End)
 	require.Equal(t, []string{"5 | 1 | 2"}, report.lines("causes", "nodeFailures incidents timeBetweenFailures"))
-	suspects, err := FindSuspects(t.Context(), s.query, tally.Scope{AsOf: all.End})
+	suspects, err := s.suspects(all.End)
 	require.NoError(t, err)
 	require.Len(t, suspects.Nodes, 5)
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"math"
-	"net/url"
 	"slices"
 	"strings"
 	"testing"
@@ -21,7 +20,12 @@ import (
 	"github.com/varvedb/varve/benchmarks/realdata"
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/gpu"
+	"github.com/varvedb/varve/gpu/capacity/billing"
+	"github.com/varvedb/varve/gpu/capacity/report"
+	"github.com/varvedb/varve/gpu/capacity/table"
+	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/gpu/failure"
+	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/simulator/fleet"
@@ -151,17 +155,43 @@ func (s *store) vector(expr string, at time.Time, label string) map[string]float
 	return values
 }
 
+// Report is a report as a client receives it.
+type Report struct{ report.Report }
+
+// Many tests have a variable that hides the package.
+type (
+	Figure   = report.Figure
+	Finding  = report.Finding
+	Forecast = report.Forecast
+	Suspect  = report.Suspect
+)
+
+// report makes the last hour before now provisional.
 func (s *store) report(params string, now time.Time) *Report {
-	values, err := url.ParseQuery(params)
-	require.NoError(s.t, err)
-	req, err := ParseRequest(values, Settings{Currency: "EUR"}, now)
-	require.NoError(s.t, err)
-	// The gap makes the last hour before now provisional.
-	req.EvaluationGaps = []block.TimeRange{{From: now.Add(-time.Hour).UnixMilli(), To: now.UnixMilli()}}
-	report, err := Build(s.t.Context(), s.query, req)
-	require.NoError(s.t, err)
-	return report
+	h := s.handler(billing.Settings{Currency: "EUR"}, now)
+	h.source.EvaluationGaps = lastOf(now, time.Hour)
+	return fetchData[Report](s.t, h, "/?"+params)
 }
+
+func lastOf(now time.Time, length time.Duration) func(context.Context, string) ([]block.TimeRange, error) {
+	return func(context.Context, string) ([]block.TimeRange, error) {
+		return []block.TimeRange{{From: now.Add(-length).UnixMilli(), To: now.UnixMilli()}}, nil
+	}
+}
+
+func (r *Report) records(id string) []table.Record {
+	return r.Tables[slices.IndexFunc(r.Tables, func(t *table.Table) bool { return t.ID == id })].Records()
+}
+
+func formatCell(value any) string { return table.Column{}.Format(value) }
+
+const (
+	maxUnranked        = 5000 // The most workloads that are read for a table that shows fewer.
+	tokensMetric       = "varve:ledger_tokens"
+	tokenSecondsMetric = "varve:ledger_token_seconds"
+)
+
+var allStates = append(slices.Clip(tally.ObservedStates), ledger.Unknown)
 
 func (r *Report) figure(id string) float64 {
 	for _, f := range r.Summary {
@@ -253,10 +283,10 @@ func TestLedgerMatchesSimulation(t *testing.T) {
 		rows := report.records("teams")
 		require.Len(t, rows, len(teams))
 		for _, row := range rows {
-			got := usage{busy: row.number("busy"), idle: row.number("idle"), kWh: row.number("energy")}
-			want := teams[row.text("team")]
-			want.busy += assumedBusy[row.text("team")] / 3600
-			want.idle += assumedIdle[row.text("team")] / 3600
+			got := usage{busy: row.Number("busy"), idle: row.Number("idle"), kWh: row.Number("energy")}
+			want := teams[row.Text("team")]
+			want.busy += assumedBusy[row.Text("team")] / 3600
+			want.idle += assumedIdle[row.Text("team")] / 3600
 			t.Logf("%s: %.2f, truth %.2f", row["team"], got, want)
 			// The truth is sampled every 30s and the ledger every minute, so they differ at each change of state. The
 			// tolerances in this file allow for that, and are empirical.
@@ -283,8 +313,8 @@ func TestLedgerMatchesSimulation(t *testing.T) {
 		require.Equal(t, []any{"xid 79", "missing"}, reasons)
 		down := map[string]float64{}
 		for _, row := range report.records("failures") {
-			down[strings.TrimPrefix(row.text("node"), row.text("cluster")+"-")+": "+row.text("reasons")] =
-				row.number("unhealthy") + row.number("missing")
+			down[strings.TrimPrefix(row.Text("node"), row.Text("cluster")+"-")+": "+row.Text("reasons")] =
+				row.Number("unhealthy") + row.Number("missing")
 		}
 		// These are the GPU-hours of the injected failures. Without a scheduler, nothing shows that node-00003 is down.
 		require.InDeltaMapValues(t, map[string]float64{"node-00001: xid 79": 3, "node-00002: missing": 2}, down, 0.9,
@@ -292,7 +322,7 @@ func TestLedgerMatchesSimulation(t *testing.T) {
 	})
 
 	t.Run("each query gives its figure", func(t *testing.T) {
-		check := func(c Column, row map[string]any, value any) {
+		check := func(c table.Column, row map[string]any, value any) {
 			m, err := s.query(t.Context(), rules.Query{Expr: c.Query, Steps: rules.At(report.End.UnixMilli())})
 			require.NoError(t, err, c.Query)
 			got := 0.0 // PromQL has no row where the report has a zero.
@@ -316,8 +346,8 @@ func TestLedgerMatchesSimulation(t *testing.T) {
 		}
 		for _, table := range report.Tables {
 			mayBeEmpty := []string{
-				"corrections", oversizedTable, tokensTable, failure.OutageUnexplained, failure.OutageMaintenance,
-				quotasTable, movesTable, "correction-totals",
+				"corrections", "oversized", "tokens", failure.OutageUnexplained, failure.OutageMaintenance,
+				"quotas", "moves", "correction-totals",
 			}
 			require.True(t, len(table.Rows) > 0 || slices.Contains(mayBeEmpty, table.ID), table.ID)
 			for i, row := range report.records(table.ID) {
@@ -424,7 +454,7 @@ func TestBillOfSimulatedMonth(t *testing.T) {
 
 	got := map[string]float64{}
 	for _, row := range report.records("months") {
-		got[row.text("team")] = row.number("charged")
+		got[row.Text("team")] = row.Number("charged")
 	}
 	for team, hours := range want {
 		t.Logf("%s: %.1f GPU-hours, truth %.1f (%+.2f%%)", team, got[team], hours, 100*(got[team]/hours-1))
@@ -462,9 +492,13 @@ func TestLedgerOfRealIncidents(t *testing.T) {
 	worst := report.records("offenders")[0]
 	require.Equal(t, 6.0, worst["failures"])
 	require.Contains(t, worst["node"], "6a5e")
-	lost := slices.DeleteFunc(report.records("failures"), func(row record) bool {
-		return !strings.Contains(row.text("reasons"), "xid 79")
+	lost := slices.DeleteFunc(report.records("failures"), func(row table.Record) bool {
+		return !strings.Contains(row.Text("reasons"), "xid 79")
 	})
 	// The file has a header, and a line per incident.
 	require.Len(t, lost, strings.Count(realdata.IncidentsCSV, "\n")-1, "a node's GPUs fail together")
+}
+
+func (s *store) suspects(asOf time.Time) (*report.Suspects, error) {
+	return report.FindSuspects(s.t.Context(), s.query, tally.Scope{AsOf: asOf})
 }

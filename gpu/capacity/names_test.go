@@ -6,6 +6,8 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/assert"
+
+	"github.com/varvedb/varve/gpu/capacity/billing"
 )
 
 func TestRangeBeforeATeamsFirstJobIsNoTypo(t *testing.T) {
@@ -15,7 +17,7 @@ func TestRangeBeforeATeamsFirstJobIsNoTypo(t *testing.T) {
 	s.expose(minutes(121, 180), 90, `DCGM_FI_DEV_GPU_UTIL{UUID="b", Hostname="n1", namespace="late", pod="b"}`)
 	s.record(all.Start, all.End, testStep)
 
-	post := poster(t, s.handler(Settings{Currency: "EUR"}, monday.AddDate(0, 0, 7)))
+	post := poster(t, s.handler(billing.Settings{Currency: "EUR"}, monday.AddDate(0, 0, 7)))
 	firstHour := fmt.Sprintf("/?start=%d&end=%d&team=", monday.Unix(), monday.Unix()+3600)
 	post(firstHour+"late", http.StatusOK)
 	assert.Contains(t, post(firstHour+"nobody", http.StatusBadRequest), "the ledger has no team")

@@ -61,7 +61,7 @@ func (r *Report) lines(table, columns string) (lines []string) {
 	for _, row := range r.records(table) {
 		var cells []string
 		for id := range strings.FieldsSeq(columns) {
-			text := r.format(Column{}, row[id])
+			text := formatCell(row[id])
 			if at, err := time.Parse(time.RFC3339, text); err == nil {
 				text = at.Format("15:04")
 			}
@@ -146,8 +146,8 @@ func TestErrorsOfNodesDoNotCancel(t *testing.T) {
 
 // billingHandler returns a handler that can close March, at a price of 1.
 func (s *store) billingHandler() *Handler {
-	h := s.handler(Settings{Currency: "EUR", Prices: billing.Prices{{PerHour: 1}}}, monday.AddDate(0, 0, 7))
-	h.opts.Reload = func() error { return nil }
+	h := s.handler(billing.Settings{Currency: "EUR", Prices: billing.Prices{{PerHour: 1}}}, monday.AddDate(0, 0, 7))
+	h.source.Reload = func() error { return nil }
 	return h
 }
 
@@ -241,5 +241,5 @@ func TestCostPerMillionTokens(t *testing.T) {
 	s.record(all.Start, all.End, testStep)
 	// That hour has 3.6 million tokens, which share a cost of 1.80 and 720 Wh.
 	assert.Equal(t, []string{"7 | 3.6 | 0.50 | 200"},
-		s.report("price=1.8", all.End).lines(tokensTable, "workload tokens costPerMillion energyPerMillion"))
+		s.report("price=1.8", all.End).lines("tokens", "workload tokens costPerMillion energyPerMillion"))
 }

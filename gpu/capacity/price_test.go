@@ -1,7 +1,6 @@
 package capacity
 
 import (
-	"net/url"
 	"testing"
 	"time"
 
@@ -30,16 +29,17 @@ func TestPriceFile(t *testing.T) {
 		"acme": {"a": 24 * (2 + 2 + 3), "b": 24 * (2 + 10 + 10), "c": 72},
 		"lab":  {"a": 36, "b": 36, "c": 36},
 	} {
-		settings := Settings{Prices: prices.OfTenant(name)}
 		// The report has another time zone than the prices, which must still change at midnight UTC.
-		req, err := ParseRequest(url.Values{"timezone": {"Asia/Tokyo"}}, settings, monday.AddDate(0, 0, 7))
-		require.NoError(t, err)
-		report, err := Build(t.Context(), s.query, req)
-		require.NoError(t, err)
+		own := prices.OfTenant(name)
+		for i := range own {
+			own[i].Tenant = "" // fetchData asks for acme.
+		}
+		h := s.handler(billing.Settings{Prices: own}, monday.AddDate(0, 0, 7))
+		report := fetchData[Report](t, h, "/?timezone=Asia/Tokyo")
 		for _, id := range []string{"teams", "months", "users", "workloads"} {
 			costs := map[string]float64{}
 			for _, row := range report.records(id) {
-				costs[row.text("team")] += row.number("cost")
+				costs[row.Text("team")] += row.Number("cost")
 			}
 			require.Equal(t, want, costs, "%s of %s", id, name)
 		}

@@ -40,7 +40,7 @@ func newPlanner(t *testing.T, gpus func(day, hour int) gpusByState) *Handler {
 	}
 	june := time.Date(2026, 6, 1, 0, 0, 0, 0, time.UTC)
 	prices := billing.Prices{{Model: "H100", From: june, PerHour: 3}, {Model: "H100", PerHour: 2}, {PerHour: 1}}
-	return s.handler(Settings{Currency: "EUR", Prices: prices}, afterHours(24*days))
+	return s.handler(billing.Settings{Currency: "EUR", Prices: prices}, afterHours(24*days))
 }
 
 // busyAfternoons has 100 H100s, of which 5 are down and 20 idle, and 20 A100s. For six hours a day, 95 H100s and 19
@@ -241,7 +241,7 @@ func TestPurchasePlanRefuses(t *testing.T) {
 	require.Contains(t, refusal(h, "table=purchase", labels.MustNewMatcher(labels.MatchEqual, "cluster", "east")),
 		"restricted credential")
 
-	h.opts.Now = func() time.Time { return afterHours(24 * 70) }
+	h.source.Now = func() time.Time { return afterHours(24 * 70) }
 	require.Contains(t, refusal(h, "table=purchase"), "the history ends on 2026-05-28")
 }
 
@@ -253,8 +253,8 @@ func TestQuarterAgreesWithItsMonths(t *testing.T) {
 		s.book(hour, hour+1, 1, "team=geo workload=g model=A100 state=busy")
 		s.during(hour, hour+1, 3600, ledger.TotalSeconds, "")
 	}
-	h := s.handler(Settings{Currency: "EUR", Prices: billing.Prices{{PerHour: 1.004}}}, afterHours(july+100))
-	h.opts.Reload = func() error { return nil }
+	h := s.handler(billing.Settings{Currency: "EUR", Prices: billing.Prices{{PerHour: 1.004}}}, afterHours(july+100))
+	h.source.Reload = func() error { return nil }
 	months := []string{"2026-04", "2026-05", "2026-06"}
 	for _, month := range months {
 		serve(t, h, http.MethodPost, ClosePath+"?month="+month)

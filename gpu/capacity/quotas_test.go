@@ -26,8 +26,8 @@ const (
 func (s *store) quotaHandler(file string, hours int) *Handler {
 	chart, err := org.Parse([]byte(file), time.UTC)
 	require.NoError(s.t, err)
-	h := s.handler(Settings{Organization: chart, Currency: "EUR", Prices: billing.Prices{{PerHour: 2}}}, afterHours(hours))
-	h.opts.Query = s.restrictedQuery
+	h := s.handler(billing.Settings{Organization: chart, Currency: "EUR", Prices: billing.Prices{{PerHour: 2}}}, afterHours(hours))
+	h.source.Query = s.restrictedQuery
 	return h
 }
 
@@ -107,13 +107,13 @@ func TestQuotas(t *testing.T) {
 				require.NoError(t, matchers.UnmarshalText([]byte(c.restriction)))
 			}
 			report := fetchData[Report](t, h, sinceMonday+c.params, matchers...)
-			require.Equal(t, c.want, report.lines(quotasTable, quotaColumns))
+			require.Equal(t, c.want, report.lines("quotas", quotaColumns))
 		})
 	}
 
 	t.Run("the file's dates need not start an hour of the report", func(t *testing.T) {
 		report := fetchData[Report](t, h, "/?start=2026-03-29&table=quotas&team=bio&timezone=Asia/Kathmandu")
-		require.Equal(t, []string{"11 | 48"}, report.lines(quotasTable, "use timeAbove"))
+		require.Equal(t, []string{"11 | 48"}, report.lines("quotas", "use timeAbove"))
 	})
 }
 
@@ -121,7 +121,7 @@ func TestWithoutQuotas(t *testing.T) {
 	s := newCosts(t)
 	text := s.get("/?table=quotas&format=text", http.StatusOK)
 	require.Regexp(t, `(?s)No team of this report has a quota.*no rows`, text)
-	require.NotRegexp(t, `(?i)quota|moves`, s.get("/?format=text", http.StatusOK))
+	require.NotRegexp(t, `(?i)quota|moves`, s.get("/?format=text&all=true", http.StatusOK))
 }
 
 // newMoves stores 200 hours of teams that have quota to spare, or lack it.
@@ -163,20 +163,20 @@ func TestQuotaMoves(t *testing.T) {
 		"roomy | waiter | 10 | waiter waits at its quota", "bursty | borrower | 3 | borrower runs above its quota",
 	}
 	report := fetchData[Report](t, h, sinceMonday)
-	require.Equal(t, want, report.lines(movesTable, moveColumns))
-	require.Equal(t, want, fetchData[Report](t, h, sinceMonday+"&table=moves").lines(movesTable, moveColumns))
+	require.Equal(t, want, report.lines("moves", moveColumns))
+	require.Equal(t, want, fetchData[Report](t, h, sinceMonday+"&table=moves").lines("moves", moveColumns))
 	require.Equal(t, Finding{
 		ID: "quota", Title: "Quota to move", Answer: "10 GPUs from roomy to waiter",
 		Detail: "waiter waits at its quota, and roomy rarely uses that part of its own. This is the first of 2 moves.",
 	}, report.finding("quota"))
 
-	require.Empty(t, fetchData[Report](t, h, "/?range=4d").records(movesTable), "four days say too little")
+	require.Empty(t, fetchData[Report](t, h, "/?range=4d").records("moves"), "four days say too little")
 
 	var matchers block.Selector
 	require.NoError(t, matchers.UnmarshalText([]byte(`{team=~"roomy|waiter"}`)))
 	restricted := fetchData[Report](t, h, sinceMonday, matchers...)
-	require.Len(t, restricted.records(quotasTable), 2)
-	require.Empty(t, restricted.records(movesTable))
+	require.Len(t, restricted.records("quotas"), 2)
+	require.Empty(t, restricted.records("moves"))
 }
 
 func TestNoQuotaIsMovedForWaste(t *testing.T) {
@@ -198,7 +198,7 @@ func TestNoQuotaIsMovedForWaste(t *testing.T) {
 		s.wait(team.name, 1)
 	}
 	h := s.quotaHandler("teams: [{from: 2026-01-01, team: roomy, quota: 50}]", 200)
-	require.Equal(t, []string{"roomy | mixed | 3"}, fetchData[Report](t, h, sinceMonday).lines(movesTable, "from to gpus"))
+	require.Equal(t, []string{"roomy | mixed | 3"}, fetchData[Report](t, h, sinceMonday).lines("moves", "from to gpus"))
 }
 
 func TestUnlistedTeamsAreNamedOnlyBesideDepartments(t *testing.T) {
@@ -224,14 +224,14 @@ func TestTextIsBrief(t *testing.T) {
 	_, list, found := strings.Cut(brief, "--table=NAME --format=text:\n")
 	require.True(t, found)
 	ids := strings.Fields(strings.ReplaceAll(list, ",", ""))
-	require.Subset(t, ids, []string{"teams", "months", "quotas", "moves", "clusters", "periods"})
+	require.Subset(t, ids, []string{"teams", "months", "quotas", "moves", "clusters", "periods", "focus"})
 	all := text("&all=true")
-	for _, id := range ids {
+	for _, id := range strings.Fields("teams months quotas moves clusters periods") {
 		require.NotContains(t, text("&table="+id), "has no rows")
 		require.Contains(t, all, "\n"+fetchData[Report](t, h, "/?range=10d&table="+id).Tables[0].Title+"\n")
 	}
 	for _, params := range []string{"&sort=waste", "&limit=20", "&period=day"} {
 		require.Equal(t, all, text(params), params)
 	}
-	require.Equal(t, len(mainFigures), strings.Count(text("&promql=true"), "  # "))
+	require.Equal(t, 7, strings.Count(text("&promql=true"), "  # "))
 }

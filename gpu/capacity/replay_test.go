@@ -106,12 +106,12 @@ func TestReplayOfRealFaults(t *testing.T) {
 func checkListedFaults(t *testing.T, report *Report, log faultLog) {
 	listed := faultLog{}
 	for _, row := range report.records("failures") {
-		from, err := time.Parse(time.RFC3339, row.text("from"))
+		from, err := time.Parse(time.RFC3339, row.Text("from"))
 		require.NoError(t, err)
-		to, err := time.Parse(time.RFC3339, row.text("to"))
+		to, err := time.Parse(time.RFC3339, row.Text("to"))
 		require.NoError(t, err)
-		node := row.text("node")
-		listed[node] = append(listed[node], loggedFault{tally.Span{Start: from, End: to}, row.text("reasons")})
+		node := row.Text("node")
+		listed[node] = append(listed[node], loggedFault{tally.Span{Start: from, End: to}, row.Text("reasons")})
 	}
 	var long int
 	var downtime time.Duration
@@ -186,7 +186,7 @@ func backtestSuspects(t *testing.T, s *store, log faultLog, bounds tally.Span) {
 				}
 			}
 		}
-		suspects, err := FindSuspects(t.Context(), s.query, tally.Scope{AsOf: at})
+		suspects, err := s.suspects(at)
 		require.NoError(t, err)
 		ranked := func(order func(a, b Suspect) int) (nodes []string) {
 			for _, n := range slices.SortedFunc(slices.Values(suspects.Nodes), order) {
@@ -200,7 +200,7 @@ func backtestSuspects(t *testing.T, s *store, log faultLog, bounds tally.Span) {
 				return cmp.Or(len(b.Episodes)-len(a.Episodes), cmp.Compare(a.Node, b.Node))
 			}),
 			"latest": ranked(func(a, b Suspect) int {
-				return cmp.Or(b.lastFailure().Compare(a.lastFailure()), cmp.Compare(a.Node, b.Node))
+				return cmp.Or(lastFailure(b).Compare(lastFailure(a)), cmp.Compare(a.Node, b.Node))
 			}),
 			"half-life": log.byRecentFaults(at),
 		} {
@@ -221,4 +221,11 @@ func backtestSuspects(t *testing.T, s *store, log faultLog, bounds tally.Span) {
 		"Varve 5": 33.4, "half-life 5": 28.4, "latest 5": 31.7, "number 5": 27.2,
 	}
 	assert.InDeltaMapValues(t, want, percent, 0.05)
+}
+
+func lastFailure(s Suspect) (start time.Time) {
+	for _, e := range s.Episodes {
+		start = e.Start
+	}
+	return start
 }

@@ -20,6 +20,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/gpu/capacity/billing"
+	"github.com/varvedb/varve/gpu/capacity/report"
 	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/gpu/failure"
 	"github.com/varvedb/varve/gpu/ledger"
@@ -66,10 +67,11 @@ func TestParseRequest(t *testing.T) {
 	} {
 		values, err := url.ParseQuery(params)
 		require.NoError(t, err)
-		if r, err := ParseRequest(values, Settings{}, now); err != nil {
+		if req, err := parseRequest(values, billing.Book{Scope: tally.Scope{Now: now}}); err != nil {
 			require.ErrorContains(t, err, want, params)
 		} else {
-			require.Equal(t, want, r.Start.Format(time.RFC3339)+" "+r.End.Format(time.RFC3339)+" "+r.Period, params)
+			r := req.report.Book
+			require.Equal(t, want, r.Start.Format(time.RFC3339)+" "+r.End.Format(time.RFC3339)+" "+req.report.Period, params)
 		}
 	}
 }
@@ -226,7 +228,7 @@ func TestRestrictedCredential(t *testing.T) {
 	r := httptest.NewRequestWithContext(ctx, http.MethodPost, "/", strings.NewReader("format=text&all=true"))
 	r.Header.Set("Content-Type", "application/x-www-form-urlencoded")
 	w := httptest.NewRecorder()
-	s.handler(Settings{}, end).ServeHTTP(w, r)
+	s.handler(billing.Settings{}, end).ServeHTTP(w, r)
 	require.Contains(t, w.Body.String(), `restricted to {team=~"a|b"}`)
 	require.NotRegexp(t, "Forecast", w.Body.String())
 }
@@ -236,18 +238,15 @@ func TestCredentialRestrictedToAUser(t *testing.T) {
 	s := newStore(t)
 	now := time.Date(2026, 1, 5, 0, 0, 0, 0, time.UTC)
 	s.add(now, 7200, ledger.GPUSeconds, "state", ledger.Idle, "team", "a", "user", "bob")
-	req, err := ParseRequest(nil, Settings{}, now)
-	require.NoError(t, err)
-	ctx := tenant.Restrict(t.Context(), []*labels.Matcher{labels.MustNewMatcher(labels.MatchEqual, "user", "bob")})
-	report, err := Build(ctx, s.query, req)
-	require.NoError(t, err)
+	report := fetchData[Report](t, s.handler(billing.Settings{}, now), "/",
+		labels.MustNewMatcher(labels.MatchEqual, "user", "bob"))
 	require.Equal(t, 2.0, report.figure("idle"))
 	require.Equal(t, map[string]float64{"": 2}, s.vector(report.Summary[0].Query, now, ""))
 }
 
 func TestFormats(t *testing.T) {
 	s, end := newLedger(t, 35, func(day int) float64 { return 50 + float64(day) })
-	h := s.handler(Settings{Prices: billing.Prices{{PerHour: 2}}, Currency: "EUR"}, end)
+	h := s.handler(billing.Settings{Prices: billing.Prices{{PerHour: 2}}, Currency: "EUR"}, end)
 	get := func(params string, code int) string {
 		w := httptest.NewRecorder()
 		h.ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/?range=last-week&"+params, nil))
@@ -291,14 +290,14 @@ func TestFormats(t *testing.T) {
 
 func TestEveryTableAsText(t *testing.T) {
 	s, end := newLedger(t, 35, func(int) float64 { return 50 })
-	h := s.handler(Settings{Prices: billing.Prices{{PerHour: 2.55}}, Currency: "EUR"}, end)
+	h := s.handler(billing.Settings{Prices: billing.Prices{{PerHour: 2.55}}, Currency: "EUR"}, end)
 	get := func(params string) []byte {
 		w := httptest.NewRecorder()
 		h.ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/?range=30d&"+params, nil))
 		require.Equal(t, http.StatusOK, w.Code, w.Body)
 		return w.Body.Bytes()
 	}
-	ids := []string{focusTable, runsTable}
+	ids := []string{"focus", "runs"}
 	for _, table := range s.report("range=30d", end).Tables {
 		ids = append(ids, table.ID)
 	}
@@ -318,9 +317,9 @@ func TestEveryTableAsText(t *testing.T) {
 	require.Contains(t, string(get("format=text&table=focus")), " 2.55 ")
 }
 
-func (s *store) handler(settings Settings, now time.Time) *Handler {
-	return NewHandler(Options{
-		Settings: func() *Settings { return &settings }, Query: s.query, Bucket: objstore.NewInMemBucket(),
+func (s *store) handler(settings billing.Settings, now time.Time) *Handler {
+	return NewHandler(billing.Source{
+		Settings: func() *billing.Settings { return &settings }, Query: s.query, Bucket: objstore.NewInMemBucket(),
 		EvaluationGaps: func(context.Context, string) ([]block.TimeRange, error) { return nil, nil },
 		Now:            func() time.Time { return now },
 	})
@@ -330,7 +329,7 @@ func TestReportExplainsWhatItLacks(t *testing.T) {
 	s, end := newLedger(t, 1, func(int) float64 { return 50 })
 	text := func(params string) string {
 		var out strings.Builder
-		require.NoError(t, s.report(params, end).WriteText(&out, 200, false))
+		require.NoError(t, s.report(params, end).WriteText(&out, report.TextOptions{Width: 200}))
 		return out.String()
 	}
 	require.Contains(t, text("range=last-month"), "no entries in this time range")

@@ -8,6 +8,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/varvedb/varve/gpu/capacity/billing"
 	"github.com/varvedb/varve/gpu/capacity/runs"
 	"github.com/varvedb/varve/gpu/failure"
 	"github.com/varvedb/varve/gpu/ledger"
@@ -22,7 +23,7 @@ func TestRowsOfTable(t *testing.T) {
 	s.book(0, 1, 1, "cluster=east team=vision workload=bio-scan state=idle")
 	s.during(0, 1, 1, run.MetricInfo, "cluster=east team=bio workload=48230 job_name=Protein-finetune")
 	s.during(0, 1, 1, run.MetricInfo, "cluster=west team=Chem workload=48230 job_name=docking")
-	h := s.handler(Settings{}, afterHours(24))
+	h := s.handler(billing.Settings{}, afterHours(24))
 
 	for _, c := range []struct {
 		name, params, teams string
@@ -79,9 +80,9 @@ func TestTablesNameSlurmJobs(t *testing.T) {
 	s.during(2, 3, 1, failure.MetricWorkloads, "cluster=east team=geo workload=7"+id)
 	s.during(0, 3, 1, run.MetricInfo, "cluster=east team=geo workload=7 job_name=crashed")
 	s.fail(10, 11, "cluster=east node=n2 reason=fan")
-	h := s.handler(Settings{}, afterHours(30))
+	h := s.handler(billing.Settings{}, afterHours(30))
 
-	for _, table := range []string{oversizedTable, tokensTable, growthTable} {
+	for _, table := range []string{"oversized", "tokens", "growth"} {
 		t.Run(table, func(t *testing.T) {
 			report := fetchData[Report](t, h, "/?team=bio&table="+table)
 			require.Equal(t, []string{"48230 | protein-finetune"}, report.lines(table, "workload name"))
@@ -115,7 +116,7 @@ func TestPagesOfRankedWorkloads(t *testing.T) {
 			s.during(0, 1, float64(60*(10-i)), ledger.WorkloadSeconds, owner+ledger.Idle)
 		}
 	}
-	h := s.handler(Settings{}, afterHours(24))
+	h := s.handler(billing.Settings{}, afterHours(24))
 	read := func(t *testing.T, params string) []string {
 		report := fetchData[Report](t, h, "/?"+onMonday+"table=workloads&price=2&"+params)
 		require.Equal(t, count, report.Tables[0].TotalRows)
@@ -137,7 +138,7 @@ func TestSearchOfRuns(t *testing.T) {
 	s := newStore(t)
 	s.hold(0, 1, 1, "cluster=east workload=48230 team=bio user=ada", "state=completed job_name=protein-finetune")
 	s.hold(1, 2, 1, "cluster=west workload=7 user=biondi", "state=completed")
-	h := s.handler(Settings{}, afterHours(24))
+	h := s.handler(billing.Settings{}, afterHours(24))
 	for search, want := range map[string]string{
 		"Protein-Finetune+(48230)": "48230", "bio+/+48230": "48230", "Ada": "48230", "WEST": "7",
 		"Bio": "7 48230", "team%3DBio": "48230", "team%3Dunknown": "7", "user%3Dunknown": "",

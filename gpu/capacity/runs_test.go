@@ -97,7 +97,7 @@ func TestGoodputFromRawSamples(t *testing.T) {
 		s.add(at, float64(monday.Unix()), "slurm_job_start_timestamp_seconds", "job_id", "7")
 	}
 	s.record(monday, afterHours(10), time.Minute)
-	h := s.handler(Settings{Currency: "EUR", Prices: billing.Prices{{PerHour: 2}}}, afterHours(10))
+	h := s.handler(billing.Settings{Currency: "EUR", Prices: billing.Prices{{PerHour: 2}}}, afterHours(10))
 
 	page := fetchData[runs.Page](t, h, RunsPath+"?range=1h&end=2026-03-30T03:00:00Z")
 	require.Empty(t, page.Notes)
@@ -116,7 +116,7 @@ func TestGoodputFromRawSamples(t *testing.T) {
 
 	report := fetchData[Report](t, h, "/?range=10h")
 	require.InDelta(t, report.records("workloads")[0]["cost"], job.Cost, 1e-9)
-	require.Equal(t, []string{report.records("failures")[0].text("id")}, job.Failures)
+	require.Equal(t, []string{report.records("failures")[0].Text("id")}, job.Failures)
 	require.InDelta(t, 0.833, report.figure("goodput"), 0.0005)
 	// One interruption in ten node-hours makes 2,400 in 1,000 node-days.
 	require.Equal(t, []string{"0.83 | 2 | 2,400 | 0.75"},
@@ -137,7 +137,7 @@ func TestWhatIsUnknownOfARun(t *testing.T) {
 	s.hold(0, 1, 1, "workload=silent", "state=running global_step=true condition=stalled")
 	s.hold(0, 3, 1, "workload=killed", "state=timeout global_step=true upper_bound=no_success")
 	s.during(2, 3, 1800, run.MetricUnsavedSeconds, "workload=killed")
-	h := s.handler(Settings{}, afterHours(3))
+	h := s.handler(billing.Settings{}, afterHours(3))
 
 	for _, c := range []struct {
 		name, params, want string
@@ -165,7 +165,7 @@ func TestRunThatBeganBeforeItsRecordsAsAService(t *testing.T) {
 	s.hold(5, 8, 1, owner, "state=completed")
 	s.during(4, 5, 3600, run.MetricSeconds, owner+" phase=serving")
 	s.during(4, 5, float64(afterHours(1).Unix()), run.MetricStart, owner+" user=ann")
-	page := fetchData[runs.Page](t, s.handler(Settings{}, afterHours(30)), runsOnMonday)
+	page := fetchData[runs.Page](t, s.handler(billing.Settings{}, afterHours(30)), runsOnMonday)
 
 	got := page.Runs[0]
 	require.Equal(t, afterHours(6), got.RecordedFrom.UTC())
@@ -198,7 +198,7 @@ func TestRunWhoseFirstRecordIsLate(t *testing.T) {
 			s.add(step, float64(step.Unix()), run.MetricEnd, "workload", "w")
 			s.add(step, float64(step.Unix()), run.MetricInfo, "workload", "w")
 			s.add(step, 1, run.MetricGPUs, "workload", "w")
-			page := fetchData[runs.Page](t, s.handler(Settings{}, at(now)), RunsPath+"?start=2026-03-30T02:00:00Z")
+			page := fetchData[runs.Page](t, s.handler(billing.Settings{}, at(now)), RunsPath+"?start=2026-03-30T02:00:00Z")
 			require.Equal(t, c.wantFlag, page.Runs[0].RecordedFrom.Equal(step))
 		})
 	}
@@ -226,7 +226,7 @@ func TestRuns(t *testing.T) {
 	// Its end is recorded in the range.
 	s.during(0, 1, float64(afterHours(-5).Unix()), run.MetricStart, "workload=chat namespace=ml run=0 team=a")
 	raised := billing.Prices{{From: monday, PerHour: 3}, {PerHour: 1}}
-	h := s.handler(Settings{Currency: "EUR", Prices: raised}, afterHours(500))
+	h := s.handler(billing.Settings{Currency: "EUR", Prices: raised}, afterHours(500))
 
 	for _, c := range []struct{ name, params, want string }{
 		{"latest start first", "", "queued chat resumed long"},
@@ -298,7 +298,7 @@ func TestTooManyRunsToName(t *testing.T) {
 	}
 	s.hold(-20, 1, 1000, "workload=early", "state=completed")
 	s.hold(23, 33, 1000, "workload=late", "state=completed")
-	page := fetchData[runs.Page](t, s.handler(Settings{}, afterHours(48)), runsOnMonday+"sort=cost&price=1")
+	page := fetchData[runs.Page](t, s.handler(billing.Settings{}, afterHours(48)), runsOnMonday+"sort=cost&price=1")
 	require.Equal(t, maxNamed+3, page.Total)
 	require.Len(t, page.Runs, 50)
 	require.Regexp(t, "^early late 5000 4999 ", workloadsOf(page))
@@ -309,10 +309,10 @@ func TestRunsExplainWhatTheyLack(t *testing.T) {
 	s.book(0, 5, 1, "state=busy cluster=upgraded workload=w")
 	s.during(3, 5, 3600, run.TeamSeconds, "cluster=upgraded phase=productive")
 	s.book(0, 5, 1, "state=busy cluster=anonymous")
-	h := s.handler(Settings{}, afterHours(24))
+	h := s.handler(billing.Settings{}, afterHours(24))
 	require.Empty(t, fetchData[runs.Page](t, h, runsOnMonday+"cluster=anonymous").Notes)
 
-	h.opts.EvaluationGaps = func(context.Context, string) ([]block.TimeRange, error) {
+	h.source.EvaluationGaps = func(context.Context, string) ([]block.TimeRange, error) {
 		return []block.TimeRange{{From: afterHours(8).UnixMilli(), To: afterHours(9).UnixMilli()}}, nil
 	}
 	notes := fetchData[runs.Page](t, h, runsOnMonday+"cluster=upgraded").Notes
@@ -331,7 +331,7 @@ func TestRunWhoseClusterGetsAName(t *testing.T) {
 	s.hold(2, 3, 1, "team=bio workload=7 cluster=west", "state=running")
 	s.during(1, 2, 3600, run.MetricOpenSeconds, "team=ml workload=7 state=busy")
 	s.during(2, 5, 0, run.MetricOpenSeconds, named+" state=busy")
-	h := s.handler(Settings{Prices: billing.Prices{{Cluster: "east", PerHour: 10}, {PerHour: 1}}}, afterHours(30))
+	h := s.handler(billing.Settings{Prices: billing.Prices{{Cluster: "east", PerHour: 10}, {PerHour: 1}}}, afterHours(30))
 	for _, filter := range []string{"team=ml", "cluster=east"} {
 		page := fetchData[runs.Page](t, h, runsOnMonday+filter)
 		require.Len(t, page.Runs, 1, filter)

@@ -21,6 +21,8 @@ import (
 	"github.com/varvedb/varve/gpu/capacity"
 	"github.com/varvedb/varve/gpu/capacity/billing"
 	"github.com/varvedb/varve/gpu/capacity/org"
+	"github.com/varvedb/varve/gpu/capacity/report"
+	"github.com/varvedb/varve/gpu/capacity/spending"
 	"github.com/varvedb/varve/gpu/gputest"
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/rules"
@@ -32,7 +34,8 @@ type recordedSite struct {
 	t        *testing.T
 	db       gputest.DB
 	handler  *capacity.Handler
-	settings capacity.Settings
+	recorder *spending.Recorder
+	settings billing.Settings
 	now      time.Time
 	gaps     []block.TimeRange
 }
@@ -45,7 +48,7 @@ func inNovember(day, hour int) time.Time {
 // newRecordedSite takes the GPUs that each team holds in the hour from a time.
 func newRecordedSite(t *testing.T, organization string, gpus map[string]func(time.Time) float64) *recordedSite {
 	s := &recordedSite{t: t, db: gputest.DB{}}
-	s.settings = capacity.Settings{Timezone: "UTC", Currency: "EUR", Prices: billing.Prices{{PerHour: 1}}}
+	s.settings = billing.Settings{Timezone: "UTC", Currency: "EUR", Prices: billing.Prices{{PerHour: 1}}}
 	s.organize(organization)
 	total := promql.Series{Metric: labels.FromStrings("__name__", ledger.TotalSeconds)}
 	recorded := promql.Series{Metric: labels.FromStrings("__name__", ledger.RecordedSeconds)}
@@ -64,11 +67,12 @@ func newRecordedSite(t *testing.T, organization string, gpus map[string]func(tim
 		s.db.Insert(busy)
 	}
 	s.db.Insert(total, recorded)
-	s.handler = capacity.NewHandler(capacity.Options{
-		Settings: func() *capacity.Settings { return &s.settings }, Reload: func() error { return nil },
+	source := billing.Source{
+		Settings: func() *billing.Settings { return &s.settings }, Reload: func() error { return nil },
 		Query: s.db.Query, Bucket: objstore.NewInMemBucket(), Now: func() time.Time { return s.now },
 		EvaluationGaps: func(context.Context, string) ([]block.TimeRange, error) { return s.gaps, nil },
-	})
+	}
+	s.handler, s.recorder = capacity.NewHandler(source), spending.NewRecorder(source)
 	return s
 }
 
@@ -82,9 +86,9 @@ func (s *recordedSite) context() context.Context { return tenant.NewContext(s.t.
 
 func (s *recordedSite) record(hour time.Time) {
 	s.now = hour.Add(2 * time.Minute)
-	accounts, err := s.handler.AccountSamples(s.context(), hour)
+	accounts, err := s.recorder.AccountSamples(s.context(), hour)
 	require.NoError(s.t, err)
-	bills, err := s.handler.BillSamples(s.context(), hour)
+	bills, err := s.recorder.BillSamples(s.context(), hour)
 	require.NoError(s.t, err)
 	s.db.Insert(append(accounts, bills...)...)
 }
@@ -133,16 +137,14 @@ departments:
 	hour := inNovember(10, 7)
 	s.record(hour)
 
-	var response struct{ Data capacity.Report }
+	var response struct{ Data report.Report }
 	w := s.request(http.MethodGet, "/api/v1/capacity?table=budgets&end="+hour.Format(time.RFC3339))
 	require.NoError(t, json.Unmarshal(w.Body.Bytes(), &response), w.Body)
-	table := response.Data.Tables[0]
-	require.Len(t, table.Rows, 3)
+	budgets := response.Data.Tables[0]
+	require.Len(t, budgets.Rows, 3)
 	unknown := 0
-	for _, row := range table.Rows {
-		cell := func(id string) any {
-			return row[slices.IndexFunc(table.Columns, func(c capacity.Column) bool { return c.ID == id })]
-		}
+	for _, row := range budgets.Rows {
+		cell := func(id string) any { return row[budgets.Index(id)] }
 		for id, figure := range map[string]string{
 			"spent": "spend", "budget": "budget", "projected": "projected_spend", "error": "projection_error",
 		} {

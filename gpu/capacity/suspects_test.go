@@ -27,19 +27,19 @@ func TestSuspects(t *testing.T) {
 	s.during(3, 6, 0.6, "varve:node_slow_clock_ratio", "node=slow")
 	s.during(3, 6, 3600, ledger.RecordedSeconds, "")
 	s.add(now, 1, "ALERTS", "node", "hot", "alertname", "GPUTemperatureHigh", "alertstate", "firing")
-	s.add(now, 1, faultMetric, "node", "together", "reason", "xid", "xid", "79")
+	s.add(now, 1, "varve:gpu_fault_timestamp_seconds", "node", "together", "reason", "xid", "xid", "79")
 
 	// None of these is evidence: a silence without a record, a workload's failure, a silence of the whole cluster,
 	// unknown time without a failure, and an alert of severity info.
 	s.book(20, 21, 0.2, "node=rebooted state=unknown failure=20260330-200000-00000000")
 	s.fail(20, 21, "source=operator")
-	s.add(now, 1, faultMetric, "cluster", "dark", "node", "unmonitored", "uuid", "unmonitored0", "reason", "missing")
+	s.add(now, 1, "varve:gpu_fault_timestamp_seconds", "cluster", "dark", "node", "unmonitored", "uuid", "unmonitored0", "reason", "missing")
 	s.add(now, 2, "varve:cluster_silent_nodes", "cluster", "dark")
 	s.book(0, 50, 1, "node=unmeasured uuid=unmeasured0 state=unknown")
 	s.add(now, 1, "ALERTS", "node", "misused", "alertname", "GPUApplicationError", "alertstate", "firing",
 		"severity", "info")
 
-	suspects, err := FindSuspects(t.Context(), s.query, tally.Scope{AsOf: now})
+	suspects, err := s.suspects(now)
 	require.NoError(t, err)
 	var got []string
 	for _, n := range suspects.Nodes {
@@ -77,7 +77,7 @@ func TestLinkErrorsOfAWholeRackMakeNoSuspects(t *testing.T) {
 	for node, rack := range map[string]string{"n1": "r1", "n2": "r1", "alone": "r2"} {
 		s.add(monday, 1, "ALERTS", "rack", rack, "node", node, "alertname", "GPULinkErrors", "alertstate", "firing")
 	}
-	suspects, err := FindSuspects(t.Context(), s.query, tally.Scope{AsOf: monday})
+	suspects, err := s.suspects(monday)
 	require.NoError(t, err)
 	require.Len(t, suspects.Nodes, 1)
 	require.Equal(t, "alone", suspects.Nodes[0].Node)
@@ -103,7 +103,7 @@ func TestSuspectsCountSlowTime(t *testing.T) {
 			for name, during := range c.slow {
 				s.expose(during, 0.6, c.series, name)
 			}
-			suspects, err := FindSuspects(t.Context(), s.query, tally.Scope{AsOf: all.End})
+			suspects, err := s.suspects(all.End)
 			require.NoError(t, err)
 			require.InDelta(t, 70, 60*suspects.Nodes[0].SlowHours, 1e-9)
 		})

@@ -34,8 +34,8 @@ func TestUnknownModelDoesNotBlockClosing(t *testing.T) {
 			s.record(all.Start, all.End, testStep)
 
 			prices := billing.Prices{c.price, {Model: "H100", PerHour: 100}}
-			h := s.handler(Settings{Currency: "EUR", Prices: prices}, monday.AddDate(0, 0, 7))
-			h.opts.Reload = func() error { return nil }
+			h := s.handler(billing.Settings{Currency: "EUR", Prices: prices}, monday.AddDate(0, 0, 7))
+			h.source.Reload = func() error { return nil }
 			post := poster(t, h)
 			path := ClosePath + "?month=2026-03"
 			if c.needsForce {

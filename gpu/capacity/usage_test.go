@@ -83,15 +83,15 @@ func TestEfficiency(t *testing.T) {
 
 	// Ranges are rounded to whole local hours. At UTC+5:45, one ends after the first 15 minutes.
 	// That is fewer than minOversized (30) steps. The two replicas of "serve" must not add up to 30.
-	assert.Empty(t, s.report("end=2026-03-30T00:15:00Z&timezone=Asia/Kathmandu", end).records(oversizedTable),
+	assert.Empty(t, s.report("end=2026-03-30T00:15:00Z&timezone=Asia/Kathmandu", end).records("oversized"),
 		"15 minutes say too little, however many replicas there are")
 	// Two hours of a GPU cost 7.00, so each freed slice saves 1.00, or 1.75 on an A30, which has four. "brief" fits in
 	// 117 of its 120 minutes, and "serve" has two replicas. A workload may fill 80% of a profile.
 	// It may need more compute for maxCramped (5%) of its busy time: "brief" has 3 of 120 minutes, "batch" 4 of 4.
 	// "roomy" uses 0.2 of three slices, so it fits one and frees two.
 	fits := map[string]string{}
-	for _, row := range report.records(oversizedTable) {
-		fits[row.text("workload")] = fmt.Sprintf("%s %s %.2f", row["held"], row["fits"], row["saving"])
+	for _, row := range report.records("oversized") {
+		fits[row.Text("workload")] = fmt.Sprintf("%s %s %.2f", row["held"], row["fits"], row["saving"])
 	}
 	assert.Equal(t, map[string]string{
 		"small": "7g.80gb 1g.10gb 6.00", "sparse": "7g.80gb 2g.20gb 5.00", "brief": "7g.80gb 1g.10gb 5.85",
@@ -104,7 +104,7 @@ func TestEfficiency(t *testing.T) {
 	figures := map[string]string{}
 	for _, row := range append(report.records("teams"), report.records("workloads")...) {
 		for _, id := range []string{"utilization", "smActivity", "tensorActivity", "peakMemory"} {
-			figures[row.text("team")+"/"+row.text("workload")] += " " + report.format(Column{}, row[id])
+			figures[row.Text("team")+"/"+row.Text("workload")] += " " + formatCell(row[id])
 		}
 	}
 	// Team a averages 6% and 90%, and only "sparse" has its other two readings. Memory is in GiB, and is unknown for a

@@ -14,6 +14,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/gpu/capacity"
 	"github.com/varvedb/varve/gpu/capacity/billing"
+	"github.com/varvedb/varve/gpu/capacity/report"
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -39,9 +40,9 @@ type listedFailure struct {
 func readAccount(t *testing.T, s *store, end time.Time) account {
 	prices, err := billing.ParsePrices([]string{"1"}) // Costs are thus GPU-hours.
 	require.NoError(t, err)
-	handler := capacity.NewHandler(capacity.Options{
+	handler := capacity.NewHandler(billing.Source{
 		Query: s.query, Bucket: objstore.NewInMemBucket(),
-		Settings:       func() *capacity.Settings { return &capacity.Settings{Currency: "EUR", Prices: prices} },
+		Settings:       func() *billing.Settings { return &billing.Settings{Currency: "EUR", Prices: prices} },
 		Reload:         func() error { return nil },
 		EvaluationGaps: func(context.Context, string) ([]block.TimeRange, error) { return nil, nil },
 		Now:            func() time.Time { return time.Date(2026, 4, 7, 0, 0, 0, 0, time.UTC) },
@@ -53,7 +54,7 @@ func readAccount(t *testing.T, s *store, end time.Time) account {
 	}
 	response := post("/api/v1/capacity?range=2026-03&limit=10000")
 	require.Equal(t, http.StatusOK, response.Code, response.Body)
-	var report struct{ Data capacity.Report }
+	var report struct{ Data report.Report }
 	require.NoError(t, json.Unmarshal(response.Body.Bytes(), &report))
 
 	a := account{billedHours: map[string]float64{}}
@@ -80,7 +81,7 @@ func readAccount(t *testing.T, s *store, end time.Time) account {
 // row holds cells by the IDs of their columns.
 type row map[string]any
 
-func rowsOf(t *testing.T, report capacity.Report, tableID string) (rows []row) {
+func rowsOf(t *testing.T, report report.Report, tableID string) (rows []row) {
 	for _, table := range report.Tables {
 		if table.ID != tableID {
 			continue

@@ -13,7 +13,7 @@ import (
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/gpu"
-	"github.com/varvedb/varve/gpu/capacity"
+	"github.com/varvedb/varve/gpu/capacity/billing"
 	"github.com/varvedb/varve/gpu/verdict"
 	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/lru"
@@ -46,8 +46,8 @@ type Options struct {
 	ResourceLabels func(tenant string) []string
 	// Ingestion returns the status of each distributor. The result may be valid in spite of an error.
 	Ingestion func(ctx context.Context, tenant string) ([]*clusterpb.IngestionStatusResponse, error)
-	// Settings and Reload are those of capacity.Options. Without Settings, no spend is recorded.
-	Settings func() *capacity.Settings
+	// Settings and Reload are those of billing.Source. Without Settings, no spend is recorded.
+	Settings func() *billing.Settings
 	Reload   func() error
 }
 

@@ -9,7 +9,8 @@ import (
 
 	"github.com/prometheus/prometheus/promql"
 
-	"github.com/varvedb/varve/gpu/capacity"
+	"github.com/varvedb/varve/gpu/capacity/billing"
+	"github.com/varvedb/varve/gpu/capacity/spending"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/tenant"
 	"github.com/varvedb/varve/ruler/live"
@@ -27,7 +28,7 @@ const (
 type spendRecorder struct {
 	*Model
 	tenant  string
-	reports *capacity.Handler
+	samples *spending.Recorder
 
 	mu        sync.Mutex
 	isRunning bool
@@ -52,11 +53,11 @@ func (m *Model) newSpendRecorder(tenantID string) *spendRecorder {
 		})
 		return result, err
 	}
-	reports := capacity.NewHandler(capacity.Options{
+	samples := spending.NewRecorder(billing.Source{
 		Settings: m.opts.Settings, Reload: m.opts.Reload, Query: query,
 		EvaluationGaps: m.Gaps, Omissions: m.Omissions, Bucket: m.host.Bucket, Now: m.host.Now,
 	})
-	return &spendRecorder{Model: m, tenant: tenantID, reports: reports}
+	return &spendRecorder{Model: m, tenant: tenantID, samples: samples}
 }
 
 // isWanted reports whether the tenant has prices or an organization.
@@ -126,18 +127,18 @@ func (r *spendRecorder) record(ctx context.Context, attempt *spendAttempt) error
 
 	var billsErr error
 	if attempt.unwritten == nil {
-		isRecorded, err := r.reports.HasSamples(ctx, attempt.hour)
+		isRecorded, err := r.samples.HasSamples(ctx, attempt.hour)
 		if err != nil || isRecorded {
 			attempt.isDone = err == nil
 			return err
 		}
-		accounts, err := r.reports.AccountSamples(ctx, attempt.hour)
+		accounts, err := r.samples.AccountSamples(ctx, attempt.hour)
 		if err != nil {
 			return err
 		}
 		// The next hour makes up for a missing bill, but not for missing accounts.
 		var bills promql.Matrix
-		bills, billsErr = r.reports.BillSamples(ctx, attempt.hour)
+		bills, billsErr = r.samples.BillSamples(ctx, attempt.hour)
 		attempt.unwritten = append(accounts, bills...)
 	}
 	if len(attempt.unwritten) > 0 {

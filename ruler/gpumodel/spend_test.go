@@ -12,7 +12,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/gpu"
-	"github.com/varvedb/varve/gpu/capacity"
 	"github.com/varvedb/varve/gpu/capacity/billing"
 	"github.com/varvedb/varve/gpu/capacity/org"
 	"github.com/varvedb/varve/pkg/budget"
@@ -22,11 +21,11 @@ import (
 )
 
 // withSpend gives team ml a GPU from minute 51 on, at a price of 1 a minute for a tenant, and then waits for minute 52.
-func withSpend(w *rulertest.World, pricedTenant string) *capacity.Settings {
-	settings := &capacity.Settings{Currency: "EUR", Prices: billing.Prices{{Tenant: pricedTenant, PerHour: 60}}}
+func withSpend(w *rulertest.World, pricedTenant string) *billing.Settings {
+	settings := &billing.Settings{Currency: "EUR", Prices: billing.Prices{{Tenant: pricedTenant, PerHour: 60}}}
 	w.WithModel()
 	w.Also(func(_ *ruler.Config, o *ruler.Options) {
-		o.GPU.Settings = func() *capacity.Settings { return settings }
+		o.GPU.Settings = func() *billing.Settings { return settings }
 		o.GPU.Reload = func() error { return nil }
 	})
 	holdGPU(w, "0", 51)

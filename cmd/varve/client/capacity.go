@@ -1,8 +1,10 @@
 package client
 
 import (
+	"bufio"
 	"bytes"
 	"cmp"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -14,7 +16,7 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/cmd/varve/cli"
-	"github.com/varvedb/varve/gpu/capacity"
+	"github.com/varvedb/varve/gpu/capacity/report"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/httpapi"
 )
@@ -129,26 +131,31 @@ func (c *capacityCmd) outputFormat() (string, error) {
 }
 
 func (c *capacityCmd) Run(e cli.Env) error {
-	if c.File == "" || c.File == "-" {
-		return c.print(e)
-	}
-	// The report is buffered, because opening a link truncates its target.
-	var report bytes.Buffer
-	e.Stdout = &report
-	if err := c.print(e); err != nil {
+	// The report is buffered, so that one that fails midway leaves no part of itself in a file or a pipe.
+	var whole bytes.Buffer
+	if err := c.print(e, &whole); err != nil {
 		return err
 	}
-	path := strings.ReplaceAll(c.File, "{date}", e.Now().Format(time.DateOnly))
-	return writeOutput(e.Stdout, path, func(w io.Writer) error {
-		_, err := report.WriteTo(w)
+	write := func(w io.Writer) error {
+		_, err := whole.WriteTo(w)
 		return err
-	})
+	}
+	if c.toStdout() {
+		return write(e.Stdout)
+	}
+	return writeOutput(e.Stdout, strings.ReplaceAll(c.File, "{date}", e.Now().Format(time.DateOnly)), write)
 }
 
-func (c *capacityCmd) print(e cli.Env) error {
+func (c *capacityCmd) toStdout() bool { return c.File == "" || c.File == "-" }
+
+func (c *capacityCmd) print(e cli.Env, out io.Writer) error {
 	format, err := c.outputFormat()
 	if err != nil {
 		return err
+	}
+	width := report.DefaultWidth
+	if c.toStdout() {
+		width = terminalWidth(e.Stdout)
 	}
 	params := url.Values{
 		"range":        {c.Range},
@@ -176,48 +183,41 @@ func (c *capacityCmd) print(e cli.Env) error {
 		"format":       {format},
 		"all":          {strconv.FormatBool(c.All)},
 		"promql":       {strconv.FormatBool(c.PromQL)},
-		"width":        {strconv.Itoa(cmp.Or(c.Width, terminalWidth(e.Stdout)))},
+		"width":        {strconv.Itoa(cmp.Or(c.Width, width))},
 	}
 	params.Set("date", c.Purchase.NeededOn)
 	params.Set("share", c.Purchase.Share)
 	params["purchase_price"] = c.Purchase.PurchasePrice
-	if format == "csv" {
-		params.Set("format", "json") // The server's CSV lacks the notes.
-	}
+	params.Set("notes", strconv.FormatBool(format == "csv"))
 
 	body, err := c.call(e.Ctx, "capacity", params, nil, nil)
 	if err != nil {
 		return err
 	}
 	defer body.Close()
-	if format != "csv" {
-		_, err = io.Copy(e.Stdout, body)
-		return err
+	rest := bufio.NewReader(body)
+	if format == "csv" { // CSV has no room for the notes, so they go to standard error.
+		var notes []string
+		line, err := rest.ReadBytes('\n')
+		if err := cmp.Or(err, json.Unmarshal(line, &notes)); err != nil {
+			return fmt.Errorf("read the notes of the report: %w", err)
+		}
+		for _, note := range notes {
+			fmt.Fprintln(e.Stderr, note)
+		}
 	}
-	return printTableAsCSV(e, body)
-}
-
-// printTableAsCSV prints the only table of a JSON report. CSV has no room for the notes, so they go to standard error.
-func printTableAsCSV(e cli.Env, body io.Reader) error {
-	response, err := httpapi.Read[capacity.Report](body)
-	if err != nil {
+	if _, err := rest.WriteTo(out); err != nil {
 		return fmt.Errorf("read the report: %w", err)
 	}
-	for _, note := range response.Data.Caveats() {
-		fmt.Fprintln(e.Stderr, note)
-	}
-	if len(response.Data.Tables) != 1 {
-		return fmt.Errorf("read the report: it has %d tables instead of one", len(response.Data.Tables))
-	}
-	return response.Data.Tables[0].WriteCSV(e.Stdout)
+	return nil
 }
 
 func terminalWidth(out io.Writer) int {
 	width := cliutil.TerminalWidth(out)
 	if width == 0 {
-		return capacity.DefaultWidth
+		return report.DefaultWidth
 	}
-	return max(width, capacity.MinWidth)
+	return max(width, report.MinWidth)
 }
 
 type gpuSuspectsCmd struct {
@@ -238,7 +238,7 @@ func (c *gpuSuspectsCmd) Run(e cli.Env) error {
 		_, err = io.Copy(e.Stdout, body)
 		return err
 	}
-	response, err := httpapi.Read[capacity.Suspects](body)
+	response, err := httpapi.Read[report.Suspects](body)
 	if err != nil {
 		return fmt.Errorf("read the suspects: %w", err)
 	}

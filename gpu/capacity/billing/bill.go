@@ -7,6 +7,7 @@ import (
 
 	"github.com/thanos-io/objstore"
 
+	"github.com/varvedb/varve/gpu/capacity/money"
 	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
@@ -122,7 +123,7 @@ func (bk *Book) totalsOf(s *statement) Totals {
 	}
 	byPayer := debtsOf([]*Charge{&all}).OfTeams().costs()
 	for payer, cost := range byPayer {
-		byPayer[payer] = tally.RoundMoney(cost) // Floating point does not add up cents exactly.
+		byPayer[payer] = money.Round(cost) // Floating point does not add up cents exactly.
 	}
 	return Totals{Month: s.Month, Number: s.Number, Currency: s.Currency, ByPayer: byPayer}
 }

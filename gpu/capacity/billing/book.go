@@ -18,27 +18,41 @@ import (
 	"github.com/varvedb/varve/pkg/rules"
 )
 
-// Book holds the prices and the statements that apply to a part of the ledger. It serves one request: call Load and
-// then ReadCharges for a report, or else Readiness, Close or Reopen.
+// Book holds the prices and the statements that apply to a part of the ledger. Source.Open returns one for a request.
+// Set its range, and call Load and then ReadCharges for a report, or else Readiness, Close or Reopen. A loaded book is
+// safe for concurrent use.
 type Book struct {
 	tally.Scope
-	Month      string // Set if the range names a month, or to the first month of a quarter.
-	LastMonth  string // Set if the range names a quarter.
-	Prices     Prices
-	Currency   string
-	IsEstimate bool // The request has its own prices, so statements do not apply.
+	Month       string // Set if the range names a month, or to the first month of a quarter.
+	LastMonth   string // Set if the range names a quarter.
+	Prices      *PriceList
+	EnergyPrice float64
+	Currency    string
+	Operator    string
+	IsEstimate  bool // The request has its own prices, so statements do not apply.
 	// Organization is the tenant's part of the organization file, or nil.
 	Organization *org.Chart
+	// Zone is the server's time zone, which is that of bills and budgets.
+	Zone *time.Location
 
 	statements []*statement // Oldest first; see journal.load.
+	ofFile     *placementCache
+}
 
-	// These are the cache of placementsOfFile.
-	fileDates      []time.Time
-	filePlacements map[int]placements
-
-	// These are known once the charges have been read.
-	products []Product
-	spans    []tally.Span // See priceSpans.
+// SetPeriod sets the range to the day, week, month, quarter or year of t, up to the present. Load gives a month or a
+// quarter the bounds with which it was billed.
+func (bk *Book) SetPeriod(t time.Time, period string) {
+	span := tally.PeriodOf(t, period)
+	bk.Start, bk.End = span.Start, span.End
+	if span.Has(bk.Now) {
+		bk.End = tally.HourEnd(bk.Now)
+	}
+	if period == "month" || period == "quarter" {
+		bk.Month = span.Start.Format(MonthFormat)
+	}
+	if period == "quarter" {
+		bk.LastMonth = span.End.Add(-time.Hour).Format(MonthFormat)
+	}
 }
 
 // Load reads the statements of the range. A month is reported with the bounds with which it was billed, whatever the

@@ -46,9 +46,13 @@ type Charges struct {
 	Debts    Debts         // What teams owe for All.
 	Owed     tally.Amounts // The seconds of all charges. Only what is owed may be computed from them.
 	Used     tally.Amounts // The range's own seconds, as they are known now.
+	Tariff   Tariff        // Of the products in Owed and Used.
 	Warnings []string      // The warnings of the queries.
 	// Later has the corrections of the range's days that are billed after the range. Nothing is owed for them in it.
 	Later []*Charge
+	// Undivided is like All, but also has the time of other departments. That decides which rows of a bill get its odd
+	// cents, and must not be shown.
+	Undivided []*Charge
 
 	lostDays []billedDay     // The days of closed months that cannot be corrected.
 	unlisted map[string]bool // The teams that the organization file lacks on any of their days.
@@ -57,8 +61,6 @@ type Charges struct {
 // ReadCharges returns the charges of the range. With daily set, none is longer than a day. Whole days of closed months
 // come from their statements, and the remaining time from the ledger. A range has a month's corrections if it has the
 // start of that month. The amounts have the labels DepartmentLabel and CostCenterLabel.
-//
-// The charges tell which prices matter, so call ReadCharges before ReadPriced, CostQuery and DescribePrices.
 func (bk *Book) ReadCharges(ctx context.Context, query rules.QueryFunc, daily bool) (*Charges, error) {
 	d, err := bk.readOwed(ctx, query, daily, strings.Fields("cluster team model state ownership"))
 	if err != nil {
@@ -74,8 +76,11 @@ func (bk *Book) ReadCharges(ctx context.Context, query rules.QueryFunc, daily bo
 			d.Used = append(d.Used, c.Seconds...)
 		}
 	}
-	bk.products = productsOf(slices.Concat(d.Owed, d.Used))
-	bk.spans = bk.priceSpans()
+	d.Undivided = d.All
+	if bk.Department != "" {
+		bk.keepDepartment(d)
+	}
+	d.Tariff = bk.TariffOf(slices.Concat(d.Owed, d.Used))
 	return d, nil
 }
 
@@ -156,18 +161,6 @@ func (bk *Book) billOf(t time.Time) bill {
 func (bk *Book) openBill() bill {
 	month, period := bk.lastStatement().openMonth(bk.Start.Location())
 	return bill{Month: month, Period: period}
-}
-
-// ReadPriced appends the seconds of a metric in the range, with their prices.
-func (bk *Book) ReadPriced(rd *tally.Reader, dst *tally.Amounts, metric string, by []string, matchers ...string) error {
-	for _, s := range bk.spans {
-		first := len(*dst)
-		if err := rd.Instant(dst, bk.SumOver(metric, s.Length(), by, matchers...), s.End); err != nil {
-			return err
-		}
-		bk.SetPrices((*dst)[first:], s.Start)
-	}
-	return nil
 }
 
 // chargeOf returns the visible part of a day that was billed in some currency, without its bill.

@@ -4,6 +4,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/varvedb/varve/gpu/capacity/money"
 	"github.com/varvedb/varve/gpu/capacity/tally"
 )
 
@@ -73,7 +74,7 @@ func (ds Debts) roundBills() {
 	}
 	for payer, d := range last {
 		exact, part := bills[payer.Team], payer.key(DepartmentLabel, CostCenterLabel)
-		d.Cost += (tally.DivideBill(exact)[part] - exact[part]) / 100
+		d.Cost += (money.DivideBill(exact)[part] - exact[part]) / 100
 	}
 }
 
@@ -101,7 +102,7 @@ func (ds Debts) BilledBy(by ...string) map[string]float64 {
 	sums := map[string]float64{}
 	for payer, cost := range ds.costs() {
 		key := payer.key(by...)
-		sums[key] = tally.RoundMoney(sums[key] + cost) // Floating point does not add up cents exactly.
+		sums[key] = money.Round(sums[key] + cost) // Floating point does not add up cents exactly.
 	}
 	return sums
 }

@@ -129,6 +129,7 @@ func decodeStatement(data []byte) (*statement, error) {
 	if err != nil {
 		return nil, err
 	}
+	stored.priceList = NewPriceList(stored.Prices)
 	return &stored.statement, nil
 }
 

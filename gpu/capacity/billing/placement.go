@@ -6,10 +6,12 @@ import (
 	"slices"
 	"sort"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/prometheus/prometheus/model/labels"
 
+	"github.com/varvedb/varve/gpu/capacity/org"
 	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/pkg/cliutil"
 )
@@ -51,23 +53,31 @@ func (bk *Book) placementsAt(t time.Time) placements {
 	if bk.Organization == nil {
 		return nil
 	}
-	return bk.placementsOfFile(t)
+	return bk.ofFile.at(bk.Organization, t)
 }
 
-// placementsOfFile evaluates the organization file only once for all times between two of its dates.
-func (bk *Book) placementsOfFile(t time.Time) placements {
-	if bk.filePlacements == nil {
-		bk.fileDates, bk.filePlacements = bk.Organization.Changes(), map[int]placements{}
+// placementCache evaluates the organization file only once for all times between two of its dates.
+type placementCache struct {
+	mu       sync.Mutex
+	dates    []time.Time
+	byPassed map[int]placements // By the number of dates that have passed.
+}
+
+func (c *placementCache) at(file *org.Chart, t time.Time) placements {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.byPassed == nil {
+		c.dates, c.byPassed = file.Changes(), map[int]placements{}
 	}
-	datesPassed := sort.Search(len(bk.fileDates), func(i int) bool { return bk.fileDates[i].After(t) })
-	if bk.filePlacements[datesPassed] == nil {
+	passed := sort.Search(len(c.dates), func(i int) bool { return c.dates[i].After(t) })
+	if c.byPassed[passed] == nil {
 		all := placements{}
-		for _, team := range bk.Organization.Teams(t) {
+		for _, team := range file.Teams(t) {
 			all[team.Name] = placement{Department: team.Department, CostCenter: team.CostCenter}
 		}
-		bk.filePlacements[datesPassed] = all
+		c.byPassed[passed] = all
 	}
-	return bk.filePlacements[datesPassed]
+	return c.byPassed[passed]
 }
 
 // PayerAt returns where a team belongs at a time, which in a closed month is what the statement says.
@@ -100,17 +110,24 @@ func (bk *Book) placementsDuring(s tally.Span) placements {
 	return bk.placementsAt(s.Start.Add(s.Length() / 2))
 }
 
+// possibleMoves returns the times at which a team's placement may change.
+func (bk *Book) possibleMoves() []time.Time {
+	times := bk.Organization.Changes()
+	for _, s := range bk.statements {
+		times = append(times, s.Start)
+		for _, day := range s.Days {
+			times = append(times, day.End)
+		}
+	}
+	return times
+}
+
 // placementChanges returns the times in the range at which the charges must be split, because a team moves.
 func (bk *Book) placementChanges(daily bool) (times []time.Time) {
 	if !bk.IsOrganized() {
 		return nil
 	}
-	times = bk.Organization.Changes()
-	for _, s := range bk.statements {
-		for _, day := range s.Days {
-			times = append(times, day.End)
-		}
-	}
+	times = bk.possibleMoves()
 	// The bounds of daily charges are exported. Splitting at every midnight hides when other teams have moved.
 	if daily && bk.Restriction != "" {
 		if bk.Organization == nil {

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/varvedb/varve/gpu/capacity/money"
 	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/cliutil"
@@ -44,7 +45,8 @@ type statement struct {
 	// Notes say what the statement is known to lack.
 	Notes []string `json:"notes,omitempty"`
 
-	unowned []string // See DescribeUnowned. Unlike Notes, which teams see, it is only for whoever closes the month.
+	priceList *PriceList // Of Prices, once the statement has been read.
+	unowned   []string   // See DescribeUnowned. Unlike Notes, which teams see, it is for whoever closes the month.
 }
 
 const (
@@ -229,7 +231,7 @@ func (bk *Book) takeTurn(s *statement) error {
 
 // close returns the statement of the month that is the request's range. With force, its ledger may be incomplete.
 func (bk Book) close(ctx context.Context, query rules.QueryFunc, force bool) (*statement, error) {
-	s := &statement{Month: bk.Month, Span: tally.MonthOf(bk.Start), Currency: bk.Currency, Prices: bk.Prices}
+	s := &statement{Month: bk.Month, Span: tally.MonthOf(bk.Start), Currency: bk.Currency, Prices: bk.Prices.All()}
 	if err := bk.takeTurn(s); err != nil {
 		return nil, err
 	}
@@ -335,15 +337,14 @@ func (bk Book) review(s *statement) []string {
 		day.Placements.place(ofDay, unlisted)
 		seconds = append(seconds, ofDay...)
 	}
-	bk.products = productsOf(seconds)
 	debts := debtsOf([]*Charge{{Seconds: seconds}}).OfTeams()
 	hours := 0.0
 	for _, d := range debts {
 		hours += d.Hours
 	}
 	total := fmt.Sprintf("Teams are charged %s %s for %.2f GPU-hours.",
-		tally.FormatMoney(debts.BilledBy()[""]), s.Currency, hours)
-	return slices.Concat(DescribeDifferences(s.Checks), s.unowned, s.describeUnchecked(), bk.PriceNotes(seconds),
+		money.Format(debts.BilledBy()[""]), s.Currency, hours)
+	return slices.Concat(DescribeDifferences(s.Checks), s.unowned, s.describeUnchecked(), bk.TariffOf(seconds).Notes(seconds),
 		describeUnlisted(unlisted), []string{total})
 }
 

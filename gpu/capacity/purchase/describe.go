@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/gpu/capacity/billing"
+	"github.com/varvedb/varve/gpu/capacity/money"
 	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/gpu/capacity/trend"
 	"github.com/varvedb/varve/pkg/cliutil"
@@ -43,7 +44,7 @@ func (t total) order(unit string) string {
 	case t.buy.High == 0:
 		return "nothing"
 	case t.cost > 0: // False for NaN.
-		return fmt.Sprintf("%s for %s %s", t.buy.inGPUs(), tally.FormatMoney(t.cost), unit)
+		return fmt.Sprintf("%s for %s %s", t.buy.inGPUs(), money.Format(t.cost), unit)
 	}
 	return t.buy.inGPUs()
 }
@@ -112,7 +113,7 @@ func (c candidate) notes(target int, l Line, isPriced bool) (notes []string) {
 func describeUnusedPrices(prices billing.Prices, gpus tally.Amounts) (notes []string) {
 	for _, price := range prices {
 		priced := slices.Clone(gpus)
-		book := billing.Book{Prices: billing.Prices{price}}
+		book := billing.Book{Prices: billing.NewPriceList(billing.Prices{price})}
 		book.SetPrices(priced, time.Time{})
 		if !slices.ContainsFunc(priced, func(x tally.Amount) bool { return !math.IsNaN(x.Price) }) {
 			notes = append(notes, fmt.Sprintf("The purchase price of %q matches no GPU. The models are %s.",

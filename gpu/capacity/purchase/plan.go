@@ -119,7 +119,7 @@ func (h *history) plan(book billing.Book, o Options) (*Plan, error) {
 	if len(o.prices) > 0 {
 		p.CostPer = "purchase"
 		pricedUnits = 1
-		book = billing.Book{Prices: o.prices, Currency: book.Currency}
+		book = billing.Book{Prices: billing.NewPriceList(o.prices), Currency: book.Currency}
 	}
 	date, _ := tally.ParseDate(p.Date, h.End.Location()) // dateOf has written it.
 	book.SetPrices(gpus, date)

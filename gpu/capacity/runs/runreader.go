@@ -14,6 +14,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/varvedb/varve/gpu/capacity/billing"
+	"github.com/varvedb/varve/gpu/capacity/table"
 	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/gpu/progress"
@@ -350,7 +351,7 @@ func (rr *runReader) readPage(ctx context.Context, runs []*runRecord) (*Page, er
 		return nil, err
 	}
 	opts.sort(runs)
-	shown := tally.Page(runs, opts.Offset, rr.req.limit)
+	shown := table.Page(runs, opts.Offset, rr.req.limit)
 
 	err := rr.read(ctx, shown, factFirstStart, factLastStart, factFirstStep, factEnd,
 		factInfo, factGPUs, factWait, factInterruptions, factPhases, factOpen, factUnsaved, factBilled)

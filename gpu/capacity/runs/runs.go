@@ -12,6 +12,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/varvedb/varve/gpu/capacity/table"
 	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/gpu/progress"
@@ -236,8 +237,8 @@ func (r *request) describeRun(rec *runRecord, recorded tally.Timeline) *Run {
 		RunID: rec.RunID, Name: info.Get("job_name"), Queue: info.Get("job_queue"),
 		Team: info.Get("team"), User: info.Get("user"), State: rec.state(r.Now), Service: info.Has("service"),
 		Start: local(rec.start()), End: local(rec.facts[factEnd].Peak()), DurationSeconds: rec.duration(),
-		WaitSeconds: tally.Cell(rec.wait()), GPUs: rec.gpus(), Interruptions: rec.interruptions(), Failures: []string{},
-		Condition: rec.condition(r.Now), GPUHours: rec.held() / 3600, Goodput: tally.Cell(rec.goodput()),
+		WaitSeconds: table.Cell(rec.wait()), GPUs: rec.gpus(), Interruptions: rec.interruptions(), Failures: []string{},
+		Condition: rec.condition(r.Now), GPUHours: rec.held() / 3600, Goodput: table.Cell(rec.goodput()),
 		CountsSteps: rec.everHad("counts_steps"), CountsCheckpoints: rec.everHad("counts_checkpoints"),
 	}
 	d.Cluster = info.Get("cluster")
@@ -254,7 +255,7 @@ func (r *request) describeRun(rec *runRecord, recorded tally.Timeline) *Run {
 	isLowerBound := func(x tally.Amount) bool { return x.Has("lower_bound") }
 	d.WaitIsLowerBound = slices.ContainsFunc(rec.facts[factWait], isLowerBound)
 	if r.IsPriced() {
-		d.Cost = tally.Cell(rec.cost())
+		d.Cost = table.Cell(rec.cost())
 	}
 	if d.Service {
 		return d
@@ -300,14 +301,14 @@ var runOrders = map[string]runOrder{
 
 // Options are the parameters of a list of runs.
 type Options struct {
-	tally.Listing
+	table.Listing
 	matchers []string
 	state    string // In lower case.
 	order    runOrder
 }
 
 // ParseOptions adds the parameters of the HTTP API that only a list of runs has.
-func ParseOptions(params url.Values, rows tally.Listing) (Options, error) {
+func ParseOptions(params url.Values, rows table.Listing) (Options, error) {
 	o := Options{Listing: rows}
 	for _, label := range []string{"user", "namespace", "workload", "run"} {
 		if value := params.Get(label); value != "" {
@@ -330,7 +331,7 @@ func (o Options) accepts(r *runRecord, now time.Time) bool {
 		return false
 	}
 	info := r.info()
-	return o.Matches(map[string]any{
+	return o.Matches(table.Record{
 		"cluster": info.Get("cluster"), "workload": r.Workload, "name": info.Get("job_name"),
 		"team": cmp.Or(info.Get("team"), "unknown"), "user": cmp.Or(info.Get("user"), "unknown"), // As the UI has them.
 	})

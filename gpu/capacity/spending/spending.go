@@ -1,6 +1,6 @@
 // Package spending compares what teams and departments owe with their budgets, and projects it to the end of each
-// budget's period. What is owed comes from package billing, and the budgets from package org. See
-// docs/guides/budgets.md.
+// budget's period, for reports and for the series that rulers record. What is owed comes from package billing, and the
+// budgets from package org. See docs/guides/budgets.md.
 package spending
 
 import (
@@ -14,6 +14,7 @@ import (
 	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/gpu/capacity/billing"
+	"github.com/varvedb/varve/gpu/capacity/money"
 	"github.com/varvedb/varve/gpu/capacity/org"
 	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/pkg/rules"
@@ -53,6 +54,26 @@ type Account struct {
 
 // HasBudget reports whether the account has a budget.
 func (a Account) HasBudget() bool { return a.Budget.Period != "" }
+
+// PeriodName returns a name such as 2026-11, 2026-Q4 or 2026.
+func (a Account) PeriodName() string {
+	switch start := a.Period.Start; a.Budget.Period {
+	case "year":
+		return start.Format("2006")
+	case "quarter":
+		return fmt.Sprintf("%d-Q%d", start.Year(), (start.Month()+2)/3)
+	default:
+		return start.Format(billing.MonthFormat)
+	}
+}
+
+// Unit returns the unit of the account's amounts.
+func (a Account) Unit(currency string) string {
+	if a.Budget.InGPUHours {
+		return "GPU-hours"
+	}
+	return currency
+}
 
 // halfCent is the least amount that does not round to nothing.
 const halfCent = 0.005
@@ -175,7 +196,7 @@ func (r *records) complete(a Account, owed billing.Debts, members func(time.Time
 		a.track(a.Spent, dayOf(d))
 	}
 	if !a.Budget.InGPUHours {
-		a.Spent = tally.RoundMoney(a.Spent) // Floating point does not add up cents exactly.
+		a.Spent = money.Round(a.Spent) // Floating point does not add up cents exactly.
 	}
 
 	current := r.useOf(members(r.last), a.Budget, r.last)

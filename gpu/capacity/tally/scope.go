@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
 
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/gpu/ledger"
@@ -27,13 +28,16 @@ type Scope struct {
 	AsOf    time.Time
 	Cluster string // Empty for all.
 	Team    string // Empty for all.
-	Tenant  string
+	// Department is empty for all. The ledger has no departments, so only billing.Book.Parts applies it, by setting Teams.
+	Department string
+	Teams      string // Further matchers on the team.
+	Tenant     string
 	// Restriction is the selector to which the credential is restricted, if any.
 	Restriction string
 	// PerGPU selects the series of GPUs in place of their sums by team or workload; see Restrict.
 	PerGPU bool
 
-	restricted []string // The labels that the credential's matchers name.
+	matchers []*labels.Matcher // Those of the credential.
 }
 
 const (
@@ -54,11 +58,14 @@ var (
 	ObservedStates  = append(slices.Clip(HealthyStates), ledger.Unavailable, ledger.Unhealthy)
 )
 
+// ByWorkload has the labels that identify a workload in every table.
+var ByWorkload = []string{"cluster", "team", "workload"}
+
 // Span returns the range.
 func (s *Scope) Span() Span { return Span{s.Start, s.End} }
 
 // SeesSubset reports whether the request sees only some of the fleet.
-func (s *Scope) SeesSubset() bool { return s.Restriction != "" || s.Team != "" }
+func (s *Scope) SeesSubset() bool { return s.Restriction != "" || s.Team != "" || s.Department != "" }
 
 // HistoryEnd is the end of the last whole day.
 func (s *Scope) HistoryEnd() time.Time { return PeriodStart(s.AsOf, "day") }
@@ -110,6 +117,9 @@ func (s *Scope) Selector(metric string, matchers ...string) string {
 	}
 	if s.Team != "" && metric != ledger.RecordedSeconds {
 		matchers = append(slices.Clip(matchers), fmt.Sprintf("team=%q", s.Team))
+	}
+	if s.Teams != "" && metric != ledger.RecordedSeconds {
+		matchers = append(slices.Clip(matchers), s.Teams)
 	}
 	metric = s.Metric(metric)
 	if len(matchers) == 0 {

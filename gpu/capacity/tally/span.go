@@ -7,6 +7,9 @@ import (
 	"github.com/varvedb/varve/pkg/rules"
 )
 
+// TimeFormat is the layout of times in text for people.
+const TimeFormat = "2006-01-02 15:04"
+
 // Span is a half-open range of time.
 type Span struct {
 	Start time.Time `json:"start,omitzero"`

@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"github.com/prometheus/common/model"
+	"github.com/prometheus/prometheus/model/labels"
 
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -45,24 +46,42 @@ func sumLacks(metric, label string) bool {
 
 // Restrict makes the scope read the series of GPUs if a credential's matchers cannot select the sums by team.
 func (s *Scope) Restrict(r tenant.Restriction) {
-	s.PerGPU, s.restricted = false, nil
+	s.PerGPU, s.matchers = false, r.Matchers
 	for _, m := range r.Matchers {
 		rulesOutSums := m.Name == model.MetricNameLabel && !m.Matches(ledger.TeamSeconds)
 		s.PerGPU = s.PerGPU || rulesOutSums || sumLacks(ledger.TeamSeconds, m.Name)
-		s.restricted = append(s.restricted, m.Name)
 	}
 }
 
-// UncheckedLabels returns the labels that the credential's matchers name, but that the series which the scope reads for
+// uncheckedLabels returns the labels that the credential's matchers name, but that the series which the scope reads for
 // a metric have summed away. If there are any, the credential sees none of those sums.
-func (s *Scope) UncheckedLabels(metric string) []string {
-	isChecked := func(label string) bool { return !sumLacks(s.Metric(metric), label) }
-	return slices.DeleteFunc(slices.Clone(s.restricted), isChecked)
+func (s *Scope) uncheckedLabels(metric string) (names []string) {
+	for _, m := range s.matchers {
+		if sumLacks(s.Metric(metric), m.Name) {
+			names = append(names, m.Name)
+		}
+	}
+	return names
 }
 
-// DescribeUnchecked returns a note if a metric has UncheckedLabels. subject names its figures, in the plural.
+// Sees reports whether the credential can see any series of a metric. Otherwise their sum would be 0, as if nothing had
+// happened.
+func (s *Scope) Sees(metric string) bool {
+	rulesOut := func(m *labels.Matcher) bool { return m.Name == model.MetricNameLabel && !m.Matches(s.Metric(metric)) }
+	return !slices.ContainsFunc(s.matchers, rulesOut) && len(s.uncheckedLabels(metric)) == 0
+}
+
+// SeesUnowned is like Sees for the series of a metric that have no owner, such as those of free GPUs.
+func (s *Scope) SeesUnowned(metric string) bool {
+	namesOwner := func(m *labels.Matcher) bool {
+		return m.Name != model.MetricNameLabel && !slices.Contains(strings.Fields("cluster model"+ofPlace), m.Name)
+	}
+	return s.Sees(metric) && s.Team == "" && s.Department == "" && !slices.ContainsFunc(s.matchers, namesOwner)
+}
+
+// DescribeUnchecked returns a note if a metric has uncheckedLabels. subject names its figures, in the plural.
 func (s *Scope) DescribeUnchecked(subject, metric string) []string {
-	unchecked := s.UncheckedLabels(metric)
+	unchecked := s.uncheckedLabels(metric)
 	if len(unchecked) == 0 {
 		return nil
 	}

@@ -42,7 +42,7 @@ const formats = {
   },
   compact: (v: number) => scaled(v, 1000, si),
   signed: (v: number) => (v > 0 ? "+" : "") + plain(v),
-  /** Two decimals, rounded as in gpu/capacity/tally/round.go. */
+  /** Two decimals, rounded as in gpu/capacity/money/round.go. */
   money: (v: number) => {
     const cents = Math.sign(v) * Math.round(Math.round(1e6 * Math.abs(v)) / 1e4);
     return price(cents / 100 || 0); // Avoids "-0.00".

@@ -1,4 +1,4 @@
-// The one rule by which typed text finds names. gpu/capacity/tally/listing.go splits the server's searches likewise.
+// The one rule by which typed text finds names. gpu/capacity/table/listing.go splits the server's searches likewise.
 import type { Labels } from "./api";
 
 /**
