@@ -221,14 +221,14 @@ func TestForecastOfEachModel(t *testing.T) {
 	s.book(0, 24*days, 1000, "model=A100 state=free")
 	for day := range days {
 		s.book(24*day, 24*day+24, float64(day), "model=H100 state=busy")
-		s.book(24*day, 24*day+24, 39.5-float64(day), "model=H100 state=free")
+		s.book(24*day, 24*day+24, 40-float64(day), "model=H100 state=free")
 	}
 	runsOut := map[string]string{}
 	for _, f := range s.report("", monday.AddDate(0, 0, days)).Forecasts {
 		runsOut[f.Model] = f.Trend.RunsOut
 	}
-	// The demand for H100s equals the number of the day, so it passes their capacity of 39.5 on day 40.
-	require.Equal(t, map[string]string{"": "", "A100": "", "H100": "2026-05-09"}, runsOut)
+	// The demand for H100s equals the number of the day, so it exceeds the 40 in the middle of the week from day 38.
+	require.Equal(t, map[string]string{"": "", "A100": "", "H100": "2026-05-07"}, runsOut)
 }
 
 func TestExportsAreComplete(t *testing.T) {

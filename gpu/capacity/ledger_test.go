@@ -21,6 +21,7 @@ import (
 	"github.com/varvedb/varve/blocks/block"
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/gpu/capacity/billing"
+	"github.com/varvedb/varve/gpu/capacity/demand"
 	"github.com/varvedb/varve/gpu/capacity/report"
 	"github.com/varvedb/varve/gpu/capacity/table"
 	"github.com/varvedb/varve/gpu/capacity/tally"
@@ -162,7 +163,7 @@ type Report struct{ report.Report }
 type (
 	Figure   = report.Figure
 	Finding  = report.Finding
-	Forecast = report.Forecast
+	Forecast = demand.Forecast
 	Suspect  = report.Suspect
 )
 

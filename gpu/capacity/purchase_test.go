@@ -1,6 +1,7 @@
 package capacity
 
 import (
+	"math/rand/v2"
 	"net/http"
 	"net/http/httptest"
 	"net/url"
@@ -72,7 +73,7 @@ func TestPurchasePlan(t *testing.T) {
 		{"half an hour from UTC", planForJune + "&timezone=Asia/Kolkata", peak},
 		{"daylight saving time", planForJune + "&timezone=America/Santiago", peak},
 		{"all hours", planForJune + "&share=1&cluster=east", peak},
-		{"the latest date by default", "/?table=purchase", peak},
+		{"90 days ahead by default", "/?table=purchase", peak},
 		{"quiet hours", planForJune + "&share=75%25", []string{
 			"A100 | today | 20 | 19 | 0 | 0", "A100 | none | 20 | 19 | 0 | 0",
 			"H100 | today | 100 | 64 | 0 | 0", "H100 | none | 100 | 43 | 0 | 0",
@@ -95,14 +96,14 @@ func TestPurchasePlan(t *testing.T) {
 			"604,440.00 EUR a year. Without waste, buy 3 GPUs (3 to 3) for 26,280.00 EUR a year."
 		report := fetchData[Report](t, h, planForJune)
 		require.Equal(t, summary, report.Purchase.Summary)
-		require.Equal(t, "2026-06-17", report.Purchase.LatestDate)
+		require.Equal(t, "2028-05-28", report.Purchase.LatestDate)
 		require.Empty(t, report.Notes)
 		require.Contains(t, serve(t, h, http.MethodGet, planForJune+"&format=text&width=200"), summary)
 		text := serve(t, h, http.MethodGet, planForJune+"&format=text")
 		require.Regexp(t, `\nH100 +today +100 +122 +22 +22 +22 +578,160.00\n`, text)
 		require.Equal(t, 1, strings.Count(text, "MODEL"), "the table has one part")
 		require.Contains(t, serve(t, h, http.MethodGet, planForJune+"&format=csv"),
-			"\neast,H100,today,100,122,122,122,22,22,22,26280,578160,578160,578160,0.95,0,28,last month,\n")
+			"\neast,H100,today,100,122,122,122,22,22,22,26280,578160,578160,578160,0.95,0,28,,2026-06-10,0.95\n")
 	})
 	t.Run("nothing to buy", func(t *testing.T) {
 		require.Equal(t, "For no queue in 75% of the hours of the week from 2026-06-10, buy nothing: you own 120 and "+
@@ -121,27 +122,27 @@ func TestPurchasePlanOfOrdinarySites(t *testing.T) {
 	for _, c := range []struct {
 		name  string
 		gpus  func(day, hour int) gpusByState
-		want  []string // With waste: model, owned, needed with its range, method and bound.
+		want  []string // With waste: model, owned, needed with its range, and bound.
 		notes []string
 	}{
 		{
 			// The week from June 10 has the days 72 to 78. Its middle is 3 GPUs from its peak, as in each trial.
 			name: "growing", gpus: func(day, _ int) gpusByState { return h100s(10 + float64(day)) },
-			want: []string{"H100 | 100 | 85 | 82 | 88 | trend | -"},
+			want: []string{"H100 | 100 | 85 | 82 | 88 | -"},
 		},
 		{
 			name: "shrinking", gpus: func(day, _ int) gpusByState { return h100s(90 - float64(day)) },
-			want: []string{"H100 | 100 | 15 | 12 | 18 | trend | -"},
+			want: []string{"H100 | 100 | 15 | 12 | 18 | -"},
 		},
 		{
 			name: "shrinking to nothing", gpus: func(day, _ int) gpusByState { return h100s(60 - float64(day)) },
-			want: []string{"H100 | 100 | 0 | 0 | 3 | trend | -"},
+			want: []string{"H100 | 100 | 0 | 0 | 3 | -"},
 		},
 		{
 			// One day is over 5% of a week, and under 5% of four.
 			name: "a surprise sets the range",
 			gpus: func(day, _ int) gpusByState { return h100s(50 + map[int]float64{40: 8}[day]) },
-			want: []string{"H100 | 100 | 50 | 42 | 58 | last month | -"},
+			want: []string{"H100 | 100 | 50 | 42 | 58 | -"},
 		},
 		{
 			name: "gaps in the ledger and the telemetry",
@@ -155,18 +156,18 @@ func TestPurchasePlanOfOrdinarySites(t *testing.T) {
 				return h100s(10 + float64(day))
 			},
 			// The trials whose week spans a gap are off by 3 GPUs, and by 1 more for each day of the gap.
-			want: []string{"H100 | 100 | 85 | 77 | 93 | trend | -"},
+			want: []string{"H100 | 100 | 85 | 77 | 93 | -"},
 		},
 		{
 			name:  "always full without a queue",
 			gpus:  func(int, int) gpusByState { return gpusByState{"H100 busy": 100} },
-			want:  []string{"H100 | 100 | 100 | 100 | 100 | last month | lower"},
+			want:  []string{"H100 | 100 | 100 | 100 | 100 | lower"},
 			notes: []string{"was full for 672 hours of the last four weeks. No scheduler reports queued GPUs"},
 		},
 		{
 			name: "never full without a queue",
 			gpus: func(int, int) gpusByState { return gpusByState{"H100 busy": 90, "H100 free": 10} },
-			want: []string{"H100 | 100 | 90 | 90 | 90 | last month | -"},
+			want: []string{"H100 | 100 | 90 | 90 | 90 | -"},
 		},
 		{
 			name: "MIG slices, power saving and silent GPUs",
@@ -175,7 +176,7 @@ func TestPurchasePlanOfOrdinarySites(t *testing.T) {
 					"H100 busy": 24.0 / 7, "H100 free": 4.0 / 7, "H100 unavailable": 4, "H100 unknown": 2, "queued": 0,
 				}
 			},
-			want:  []string{"H100 | 10 | 7 | 7 | 7 | last month | -"},
+			want:  []string{"H100 | 10 | 7 | 7 | 7 | -"},
 			notes: []string{"powered down for 50% of the time", "has 2 GPUs in an unknown state"},
 		},
 		{
@@ -188,16 +189,16 @@ func TestPurchasePlanOfOrdinarySites(t *testing.T) {
 				}
 				return gpus
 			},
-			want: []string{"B200 | 8 | - | - | - | - | -", "H100 | 116 | 50 | 50 | 50 | last month | -"},
+			want: []string{"B200 | 8 | - | - | - | -", "H100 | 116 | 50 | 50 | 50 | -"},
 			notes: []string{
 				`"V100" in cluster "east" is left out, because the ledger has had none since 2026-05-13`,
-				`"B200" in cluster "east" has no plan: a plan needs 28 days of history, but there are only 15`,
+				`"B200" in cluster "east" has no plan: it needs 28 days of history, but has 15`,
 			},
 		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			report := fetchData[Report](t, newPlanner(t, c.gpus), planForJune)
-			lines := report.lines("purchase", "model owned needed neededLow neededHigh method bound")
+			lines := report.lines("purchase", "model owned needed neededLow neededHigh bound")
 			require.Len(t, lines, 2*len(c.want))
 			for i, line := range lines {
 				require.Equal(t, c.want[i/2], line, "these sites have no waste")
@@ -220,9 +221,9 @@ func TestPurchasePlanRefuses(t *testing.T) {
 		return w.Body.String()
 	}
 	for params, want := range map[string]string{
-		"date=2026-06-18":       "with 60 days of history, the latest date that can be planned is 2026-06-17",
-		"date=9999-12-31":       "the latest date that can be planned is 2026-06-17",
-		"date=2026-05-28":       "date must be 2026-05-29 or later",
+		"date=2028-05-29":       "date must be from 2026-05-29 to 2028-05-28",
+		"date=9999-12-31":       "date must be from",
+		"date=2026-05-28":       "date must be from",
 		"date=june":             "date must be a date",
 		"share=95":              "share must be from 50% to 100%",
 		"share=0.95%25":         "share must be",
@@ -231,12 +232,12 @@ func TestPurchasePlanRefuses(t *testing.T) {
 		"cluster=eats":          "has no cluster",
 		"purchase_price=-1":     "purchase price: a price must be 0 or more",
 		"purchase_price=30.000": "could separate thousands or decimals",
-		"end=2026-04-20":        "a plan needs 28 days of history, but there are only 21",
+		"end=2026-04-20":        "it needs 28 days of history, but has 21",
 		"end=2026-03-01":        "the ledger has no GPUs",
 	} {
 		t.Run(params, func(t *testing.T) { require.Contains(t, refusal(h, "table=purchase&"+params), want) })
 	}
-	serve(t, h, http.MethodGet, "/?table=purchase&date=2026-06-17")
+	serve(t, h, http.MethodGet, "/?table=purchase&date=2028-05-28")
 	require.Contains(t, refusal(h, "date=2026-06-10"), "date does not apply to a report without a table")
 	require.Contains(t, refusal(h, "table=purchase", labels.MustNewMatcher(labels.MatchEqual, "cluster", "east")),
 		"restricted credential")
@@ -280,4 +281,33 @@ func TestQuarterAgreesWithItsMonths(t *testing.T) {
 	}
 	require.Equal(t, []string{"2026-04-01 | 3", "2026-07-01 | 1"},
 		fetchData[Report](t, h, "/?range=this-year&period=quarter").lines("periods", "period busy"))
+}
+
+func TestCapacityRunsOutWhenAPlanFirstBuys(t *testing.T) {
+	for seed := range uint64(4) {
+		random := rand.New(rand.NewPCG(seed, 1))
+		growth := 0.1 + 0.3*random.Float64()
+		h := newPlanner(t, func(day, hour int) gpusByState {
+			busy := 30 + growth*float64(day) + float64(hour%12) + 8*random.Float64()
+			return gpusByState{"H100 busy": busy, "H100 unhealthy": 3, "H100 free": 97 - busy, "queued": 0}
+		})
+		trend := fetchData[Report](t, h, "/?parts=forecasts").Forecasts[0].Trend
+		for column, date := range map[string]string{"buy": trend.RunsOut, "buyHigh": trend.Earliest} {
+			first, err := time.Parse(time.DateOnly, date)
+			require.NoError(t, err)
+			planFor := func(day time.Time) *Report {
+				return fetchData[Report](t, h, "/?table=purchase&date="+day.Format(time.DateOnly))
+			}
+			require.Positive(t, planFor(first).records("purchase")[0][column], "seed %d", seed)
+			before := planFor(first.AddDate(0, 0, -1))
+			require.Zero(t, before.records("purchase")[0][column], "seed %d", seed)
+			require.Contains(t, before.Purchase.Summary, "Capacity runs out around "+trend.RunsOut)
+		}
+	}
+}
+
+func TestFullClusterWithoutAQueueHasRunOut(t *testing.T) {
+	h := newPlanner(t, func(int, int) gpusByState { return gpusByState{"H100 busy": 1} })
+	require.Contains(t, fetchData[Report](t, h, "/?parts=forecasts").Forecasts[0].Summary,
+		"Capacity has run out. Peak demand is 1 GPU against a capacity of 1.")
 }

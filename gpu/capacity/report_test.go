@@ -116,10 +116,10 @@ func TestForecast(t *testing.T) {
 		return 0
 	}
 
-	// The weekly mean is 4 below the line, so it reaches 100 on day 128.
+	// The weekdays exceed 100 on day 121, which is the middle of the week from day 118.
 	f := forecast(70, func(day int) float64 { return 40 + 0.5*float64(day) + weekend(day) })
 	require.InDelta(t, 0.5, f.Trend.PerDay, 1e-9)
-	require.Contains(t, []string{"2026-05-13", "2026-05-14"}, f.Trend.RunsOut)
+	require.Equal(t, "2026-05-03", f.Trend.RunsOut)
 	require.Less(t, f.Trend.Earliest, f.Trend.RunsOut)
 	require.Greater(t, f.Trend.Latest, f.Trend.RunsOut)
 
@@ -129,12 +129,12 @@ func TestForecast(t *testing.T) {
 
 	f = forecast(42, func(day int) float64 { return 101 + float64(day) }) // The allocation alone is flat.
 	require.InDelta(t, 1, f.Trend.PerDay, 1e-9)
-	require.InDelta(t, 0, f.Trend.Error, 1e-9)
+	require.InDelta(t, 3, f.Trend.Error, 1e-9, "the middle of a week is three days from its peak")
 	require.Contains(t, f.Summary, "has run out")
 
-	// Values that are spread evenly over 0 to 69 are 17.5 from their mean on average, so 10 is a loose lower bound.
+	// The largest of seven values from 0 to 69 is about 8 from the largest of all, so 5 is a loose lower bound.
 	noise := rand.New(rand.NewPCG(1, 2)).Perm(70)
-	require.Greater(t, forecast(70, func(day int) float64 { return float64(noise[day]) }).Trend.Error, 10.0)
+	require.Greater(t, forecast(70, func(day int) float64 { return float64(noise[day]) }).Trend.Error, 5.0)
 
 	s, end := newLedger(t, 42, func(int) float64 { return 50 })
 	f = s.report("", end.AddDate(0, 0, 10)).Forecasts[0]
@@ -145,7 +145,7 @@ func TestForecast(t *testing.T) {
 	require.Equal(t, "No forecast: it needs 28 days of history, but has 27.", f.Summary)
 }
 
-// GPUs that stay silent are not capacity, but a gap in the telemetry of the whole fleet changes nothing.
+// GPUs that stay silent are named, and a gap in the telemetry of the whole fleet changes nothing.
 func TestForecastWithUnknownTime(t *testing.T) {
 	s := newStore(t)
 	start := time.Date(2026, 1, 5, 0, 0, 0, 0, time.UTC)
@@ -163,7 +163,8 @@ func TestForecastWithUnknownTime(t *testing.T) {
 		}
 	}
 	// history leaves out day 58, on which only 42 GPUs were observed on average. The other recent days have 60 + 24.
-	require.Contains(t, s.report("", start.AddDate(0, 0, 60)).Forecasts[0].Summary, "is 60 GPUs against a capacity of 84")
+	require.Regexp(t, `is 60 GPUs against a capacity of 100\. It changes by \+0\.0 .* includes 16 GPUs in an unknown`,
+		s.report("", start.AddDate(0, 0, 60)).Forecasts[0].Summary)
 }
 
 func (s *store) add(at time.Time, v float64, pairs ...string) {
@@ -202,11 +203,11 @@ func TestAsOf(t *testing.T) {
 		findings = append(findings, f.Answer+": "+f.Detail)
 	}
 	require.Equal(t, []string{
-		// Last week has the days 28 to 34, with 81 GPUs on average for 168 hours. The demand reaches 100 on day 50.
+		// Last week has the days 28 to 34, with 81 GPUs on average for 168 hours. Day 51 is the first above 100.
 		hostile + ": 13,608 GPU-hours were idle or stalled, 100.0% of its allocation.",
 		"0 GPU-hours: Failures: 3. GPU-hours lost: 0 unhealthy, 0 missing, 0 blocked and 0 unavailable.",
 		"often: It has failed 4 times in six months, and is down (xid).",
-		"Around 2026-02-24: Past errors suggest 2026-02-24 to 2026-02-24.",
+		"Around 2026-02-22: Past errors suggest 2026-02-19 to 2026-02-25.",
 	}, findings)
 	require.Len(t, current.Forecasts[0].History, 39)
 	require.Len(t, past.Forecasts[0].History, 35)

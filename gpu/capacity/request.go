@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/gpu/capacity/billing"
-	"github.com/varvedb/varve/gpu/capacity/purchase"
+	"github.com/varvedb/varve/gpu/capacity/demand"
 	"github.com/varvedb/varve/gpu/capacity/report"
 	"github.com/varvedb/varve/gpu/capacity/runs"
 	"github.com/varvedb/varve/gpu/capacity/table"
@@ -87,7 +87,7 @@ func (r *request) parseScope(params url.Values) (err error) {
 		return err
 	}
 	if params.Get("table") == report.Purchase {
-		if r.report.Purchase, err = purchase.ParseOptions(params, book.AsOf); err != nil {
+		if r.report.Purchase, err = demand.ParseOptions(params, book.AsOf); err != nil {
 			return err
 		}
 	}

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/varvedb/varve/gpu/capacity/demand"
 	"github.com/varvedb/varve/gpu/capacity/table"
 	"github.com/varvedb/varve/gpu/ledger"
 	"github.com/varvedb/varve/pkg/cliutil"
@@ -157,11 +158,11 @@ func worstGPU(r *reader) Finding {
 // runOut reports on the cluster or model that runs out first.
 func runOut(r *reader) Finding {
 	all := forecastsOf(r)
-	forecasts := slices.DeleteFunc(slices.Clone(all), func(f Forecast) bool { return f.Trend == nil })
+	forecasts := slices.DeleteFunc(slices.Clone(all), func(f demand.Forecast) bool { return f.Trend == nil })
 	if len(forecasts) == 0 {
 		return Finding{}
 	}
-	f := slices.MinFunc(forecasts, func(a, b Forecast) int {
+	f := slices.MinFunc(forecasts, func(a, b demand.Forecast) int {
 		// "never" sorts after every date.
 		return strings.Compare(cmp.Or(a.Trend.RunsOut, "never"), cmp.Or(b.Trend.RunsOut, "never"))
 	})
@@ -171,9 +172,9 @@ func runOut(r *reader) Finding {
 		finding.Title += " first for " + cmp.Or(f.Subject, "the unnamed cluster")
 	}
 	switch {
-	case t.Demand >= t.Capacity:
+	case t.HasRunOut:
 		finding.Answer = "It already has"
-		finding.Detail = fmt.Sprintf("Demand is %.0f GPUs, and capacity is %.0f.", t.Demand, t.Capacity)
+		finding.Detail = t.DescribeDemand()
 	case t.RunsOut == "":
 		finding.Answer = "Not within two years"
 		finding.Detail = fmt.Sprintf("%d of %d clusters and models have a forecast.", len(forecasts), len(all))
@@ -182,7 +183,7 @@ func runOut(r *reader) Finding {
 		}
 	default:
 		finding.Answer = "Around " + t.RunsOut
-		finding.Detail = "Past errors suggest " + t.span() + "."
+		finding.Detail = "Past errors suggest " + t.Span() + "."
 	}
 	return finding
 }

@@ -10,6 +10,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/varvedb/varve/gpu/capacity/demand"
 	"github.com/varvedb/varve/gpu/capacity/table"
 )
 
@@ -110,36 +111,36 @@ func periodChart(t *table.Table) (c chart) {
 
 // forecastChart shows the history, and the trend until capacity runs out, for at most half a year.
 // f must have a Trend, and therefore a history.
-func forecastChart(f Forecast) (c chart) {
+func forecastChart(f demand.Forecast) (c chart) {
 	first, _ := time.Parse(time.DateOnly, f.History[0].Date)
 	// The x axis counts days since the first day of the history. The trend runs for at least four weeks, and a week past
 	// RunsOut.
-	index := func(d Day) float64 {
+	index := func(d demand.Day) float64 {
 		date, _ := time.Parse(time.DateOnly, d.Date)
 		return date.Sub(first).Hours() / 24
 	}
 	last := index(f.History[len(f.History)-1])
 	end := last + 28
 	if f.Trend.RunsOut != "" {
-		end = min(last+180, max(end, index(Day{Date: f.Trend.RunsOut})+7))
+		end = min(last+180, max(end, index(demand.Day{Date: f.Trend.RunsOut})+7))
 	}
 	future := f.Trend.Demand + f.Trend.PerDay*(end-last)
 	top := future + f.Trend.Error
 	for _, d := range f.History {
-		top = max(top, d.demand(), d.Capacity)
+		top = max(top, d.Peak, d.Capacity)
 	}
 
 	y := c.scaleY(top)
 	point := func(i, v float64) string { return fmt.Sprintf("%.1f,%.1f", chartWidth*i/end, y(v)) }
-	var demand, capacity []string
+	var peaks, capacity []string
 	for _, d := range f.History {
-		demand = append(demand, point(index(d), d.demand()))
+		peaks = append(peaks, point(index(d), d.Peak))
 		capacity = append(capacity, point(index(d), d.Capacity))
 	}
 
 	// The IDs and classes are those of GPU states only to borrow their colors from report.html.
 	c.Legend = []table.Column{
-		{ID: "unknown", Title: "Healthy GPUs"}, {ID: "busy", Title: "Allocated and queued"},
+		{ID: "unknown", Title: "Healthy GPUs"}, {ID: "busy", Title: "Allocated and queued, at peak hours"},
 		{ID: "idle", Title: "Forecast, with its past error"},
 	}
 	now, e := f.Trend.Demand, f.Trend.Error
@@ -148,7 +149,7 @@ func forecastChart(f Forecast) (c chart) {
 	}, " ")
 	c.Lines = []line{
 		{Class: "unknown", Points: strings.Join(append(capacity, point(end, f.Trend.Capacity)), " ")},
-		{Class: "busy", Points: strings.Join(demand, " ")},
+		{Class: "busy", Points: strings.Join(peaks, " ")},
 		{Class: "idle dashed", Points: point(last, now) + " " + point(end, future)},
 	}
 	for i := 0.0; i < end; i += 1 + float64(int(end/6)) {

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/varvedb/varve/gpu/capacity/demand"
 	"github.com/varvedb/varve/gpu/capacity/table"
 	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/pkg/cliutil"
@@ -43,7 +44,7 @@ func (r *Report) Caveats() []string {
 	return append(slices.Clip(r.Notes), tally.DescribeProvisional(r.ProvisionalFrom)...)
 }
 
-func (r *Report) forecastTitle(f Forecast) string {
+func (r *Report) forecastTitle(f demand.Forecast) string {
 	title := "Forecast"
 	if f.Subject != "" {
 		title += " for " + cliutil.Printable(f.Subject)

@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"github.com/varvedb/varve/gpu/capacity/billing"
-	"github.com/varvedb/varve/gpu/capacity/purchase"
+	"github.com/varvedb/varve/gpu/capacity/demand"
 	"github.com/varvedb/varve/gpu/capacity/runs"
 	"github.com/varvedb/varve/gpu/capacity/table"
 	"github.com/varvedb/varve/pkg/tenant"
@@ -36,7 +36,7 @@ type Request struct {
 	BudgetEnd      time.Time
 
 	Runs     runs.Options
-	Purchase purchase.Options
+	Purchase demand.Options
 }
 
 // Report is a capacity report. Its queries are instant queries at End, unless their table says otherwise.
@@ -57,12 +57,12 @@ type Report struct {
 	// ProvisionalFrom is the first time in the report whose ledger has yet to be recomputed, or zero.
 	ProvisionalFrom time.Time `json:"provisionalFrom,omitzero"`
 
-	Findings  []Finding      `json:"findings"`
-	Summary   []Figure       `json:"summary"`
-	Tables    []*table.Table `json:"tables"`
-	Forecasts []Forecast     `json:"forecasts"`
+	Findings  []Finding         `json:"findings"`
+	Summary   []Figure          `json:"summary"`
+	Tables    []*table.Table    `json:"tables"`
+	Forecasts []demand.Forecast `json:"forecasts"`
 	// Purchase is set only with the table of that name.
-	Purchase *purchase.Plan `json:"purchase,omitempty"`
+	Purchase *demand.Plan `json:"purchase,omitempty"`
 	// Notes say what the figures lack or assume.
 	Notes []string `json:"notes"`
 }
@@ -95,7 +95,7 @@ func Build(ctx context.Context, source billing.Source, req Request) (*Report, er
 		Currency: book.Currency, IsEstimate: book.IsEstimate, AsOf: book.AsOf.Truncate(time.Second),
 		ProvisionalFrom: book.FirstProvisional(book.Start, book.End),
 		// JSON would show nil as null.
-		Findings: []Finding{}, Summary: []Figure{}, Tables: []*table.Table{}, Forecasts: []Forecast{}, Notes: []string{},
+		Findings: []Finding{}, Summary: []Figure{}, Tables: []*table.Table{}, Forecasts: []demand.Forecast{}, Notes: []string{},
 	}
 	if book.LastMonth == "" {
 		report.Month = book.Month

@@ -16,7 +16,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/benchmarks/realdata"
-	"github.com/varvedb/varve/gpu/capacity/trend"
+	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/simulator/fleet"
 )
 
@@ -71,7 +71,7 @@ func score(m method, accounts []history, elapsed int) float64 {
 			shares = append(shares, errors/outcomes)
 		}
 	}
-	return trend.Mean(shares)
+	return tally.Mean(shares)
 }
 
 // coverage returns the share of the projections whose miss is within the error that they state, and within twice that.
@@ -109,9 +109,9 @@ func backtest(t *testing.T, accounts []history) (overall []float64) {
 		for elapsed := range monthDays {
 			byDay = append(byDay, 100*score(m, accounts, elapsed))
 		}
-		overall = append(overall, trend.Mean(byDay))
+		overall = append(overall, tally.Mean(byDay))
 		t.Logf("%-24s after 0, 7, 14 and 21 days: %.1f%% %.1f%% %.1f%% %.1f%%; on all days: %.1f%%",
-			m.name, byDay[0], byDay[7], byDay[14], byDay[21], trend.Mean(byDay))
+			m.name, byDay[0], byDay[7], byDay[14], byDay[21], tally.Mean(byDay))
 	}
 	once, twice := coverage(accounts)
 	t.Logf("%d accounts; misses within the stated error: %.0f%%; within twice that: %.0f%%",

@@ -4,7 +4,7 @@ import (
 	"math"
 	"slices"
 
-	"github.com/varvedb/varve/gpu/capacity/trend"
+	"github.com/varvedb/varve/gpu/capacity/tally"
 )
 
 // Method describes the projection for the readers of a report.
@@ -75,7 +75,7 @@ func (h history) pastError(days float64) float64 {
 	}
 	for ahead := min(int(math.Ceil(days)), maxTestedDays); ahead > 0; ahead-- {
 		if misses := h.dailyErrors(weeks, ahead); len(misses) >= minTests {
-			return days * trend.Mean(misses)
+			return days * tally.Mean(misses)
 		}
 	}
 	return math.NaN()
@@ -91,7 +91,7 @@ func (h history) dailyErrors(weeks [][daysPerWeek]float64, ahead int) (all []flo
 				differences = append(differences, weeks[today][i%daysPerWeek]-actual)
 			}
 		}
-		if daily := trend.Mean(differences); !math.IsNaN(daily) {
+		if daily := tally.Mean(differences); !math.IsNaN(daily) {
 			all = append(all, math.Abs(daily))
 		}
 	}

@@ -108,3 +108,12 @@ func (t Timeline) Within(from, to time.Time) Amounts { return t.Between(from, to
 
 // All returns the sums of all intervals, in no particular order.
 func (t Timeline) All() Amounts { return slices.Concat(slices.Collect(maps.Values(t))...) }
+
+// Mean returns NaN for no values.
+func Mean(values []float64) float64 {
+	sum := 0.0
+	for _, v := range values {
+		sum += v
+	}
+	return sum / float64(len(values))
+}

@@ -1,4 +1,4 @@
-package purchase
+package demand
 
 import (
 	"fmt"
@@ -13,47 +13,43 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/benchmarks/realdata"
-	"github.com/varvedb/varve/gpu/capacity/trend"
 	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/simulator/fleet"
 )
 
 // These tests print the figures of benchmarks/results/operations.md.
 
-// Half a year is too short to support a plan for two months ahead and then to check it.
-var horizons = []int{7, 28}
+var horizons = []int{7, 28, 90}
 
 // score adds up the outcomes of plans. The errors are in GPUs.
 type score struct {
-	plans, byTrend, inRange            float64
+	plans, inRange                     float64
 	actual, width                      float64
-	planError, flatError, slopedError  float64
+	planError, flatError               float64
 	hours, hoursMet, hoursMetByHighest float64
 }
 
-// add makes a plan on each day on which the history supports the horizon, for the weeks from the day firstWeek on.
-func (s *score) add(days []trend.Day, horizon, firstWeek int) {
-	for known, week := range trend.Trials(days, horizon, weekDays) {
-		isSupported := len(known) >= trend.MinDays && horizon <= trend.MaxHorizon(known, weekDays)
-		if !isSupported || week[0].Index < firstWeek {
+// add makes a plan on each day that has enough history, for the weeks from the day firstWeek on.
+func (s *score) add(days []load, horizon, firstWeek int) {
+	all := newPredictor(days, defaultShare)
+	for known := minDays; known+horizon <= len(all.peaks); known++ {
+		first := known + horizon - 1
+		if days[first].index < firstWeek {
 			continue
 		}
-		e := estimatePeak(known, horizon, defaultShare)
-		flat, sloped := predictions(known, week[0].Index, defaultShare)
-		actual := peakOf(week, 0, 0, defaultShare)
+		then := predictor{days: days[:known], lines: all.lines[:known+1], peaks: all.peaks[:known-weekDays+1]}
+		peak, actual := then.predict(days[first].index).peak, all.peaks[first]
 		s.plans++
-		s.byTrend += count(e.method == methodTrend)
-		s.inRange += count(math.Abs(e.peak-actual) <= e.margin)
+		s.inRange += count(peak.Low <= actual && actual <= peak.High)
 		s.actual += actual
-		s.width += e.margin
-		s.planError += math.Abs(e.peak - actual)
-		s.flatError += math.Abs(flat - actual)
-		s.slopedError += math.Abs(sloped - actual)
-		for _, d := range week {
-			for _, demand := range d.Hours {
+		s.width += peak.High - peak.Value
+		s.planError += math.Abs(peak.Value - actual)
+		s.flatError += math.Abs(peakOf(last(then.days, monthDays), 0, 0, defaultShare) - actual)
+		for _, d := range days[first:][:weekDays] {
+			for _, demand := range d.hours {
 				s.hours++
-				s.hoursMet += count(demand <= e.peak)
-				s.hoursMetByHighest += count(demand <= e.peak+e.margin)
+				s.hoursMet += count(demand <= peak.Value)
+				s.hoursMetByHighest += count(demand <= peak.High)
 			}
 		}
 	}
@@ -67,15 +63,15 @@ func count(holds bool) float64 {
 }
 
 func (s score) String() string {
-	return fmt.Sprintf("%.0f plans, %.0f%% by trend; error %.1f%%, as last month %.1f%%, always the trend %.1f%%; "+
+	return fmt.Sprintf("%.0f plans; error %.1f%%, as last month %.1f%%; "+
 		"%.0f%% within ±%.0f%%; hours without a queue %.1f%%, at the high end %.1f%%",
-		s.plans, 100*s.byTrend/s.plans, 100*s.planError/s.actual, 100*s.flatError/s.actual, 100*s.slopedError/s.actual,
+		s.plans, 100*s.planError/s.actual, 100*s.flatError/s.actual,
 		100*s.inRange/s.plans, 100*s.width/s.actual, 100*s.hoursMet/s.hours, 100*s.hoursMetByHighest/s.hours)
 }
 
-func daysOf(hours []float64, perDay int) (days []trend.Day) {
+func daysOf(hours []float64, perDay int) (days []load) {
 	for day := range slices.Chunk(hours, perDay) {
-		days = append(days, trend.Day{Index: len(days), Demand: trend.Mean(day), Hours: day})
+		days = append(days, load{index: len(days), hours: day})
 	}
 	return days
 }
@@ -93,7 +89,7 @@ func (*queue) Histogram(series.LabelBytes, int64, *histogram.Histogram) {}
 
 // simulate returns the demand of a fleet in half a year, at every fourth hour, without and with its queue. Without a
 // fleet.Demand, the load is steady, and there is no queue.
-func simulate(t *testing.T, seed uint64, demand *fleet.Demand) map[string][]trend.Day {
+func simulate(t *testing.T, seed uint64, demand *fleet.Demand) map[string][]load {
 	const perDay = 6
 	cfg := fleet.DefaultConfig()
 	cfg.Seed = seed
@@ -117,7 +113,7 @@ func simulate(t *testing.T, seed uint64, demand *fleet.Demand) map[string][]tren
 		}
 		wanted[i] = allocated[i] + q.gpus
 	}
-	views := map[string][]trend.Day{"without a queue": daysOf(allocated, perDay)}
+	views := map[string][]load{"without a queue": daysOf(allocated, perDay)}
 	if demand != nil {
 		views["with its queue"] = daysOf(wanted, perDay)
 	}
@@ -135,13 +131,12 @@ var scenarios = []struct {
 	{"shrinking", &fleet.Demand{At: simulationStart, Level: 0.95, PerWeek: -0.025}},
 }
 
-// The constants of estimate.go were chosen on the seeds 1 to 3.
 func TestBacktestOnSimulator(t *testing.T) {
 	if testing.Short() {
 		t.Skip("simulates years")
 	}
 	for _, scenario := range scenarios {
-		views := map[string][][]trend.Day{}
+		views := map[string][][]load{}
 		for seed := uint64(101); seed <= 104; seed++ {
 			for view, days := range simulate(t, seed, scenario.demand) {
 				views[view] = append(views[view], days)
@@ -154,13 +149,13 @@ func TestBacktestOnSimulator(t *testing.T) {
 					s.add(days, horizon, 0)
 				}
 				t.Logf("%s, %s, %d days ahead: %s", scenario.name, view, horizon, s)
-				assert.Less(t, s.planError, 1.25*s.flatError)
+				assert.Greater(t, s.hoursMetByHighest, 0.9*s.hours)
 			}
 		}
 	}
 }
 
-func readTrace(t *testing.T) []trend.Day {
+func readTrace(t *testing.T) []load {
 	path := os.Getenv("VARVE_HELIOS_TRACE")
 	if path == "" {
 		t.Skip("needs VARVE_HELIOS_TRACE; see benchmarks/realdata/README.md")
@@ -174,7 +169,6 @@ func readTrace(t *testing.T) []trend.Day {
 	return daysOf(demand, 24)
 }
 
-// The constants of estimate.go were chosen on April to June.
 func TestBacktestOnHelios(t *testing.T) {
 	const july = 91
 	days := readTrace(t)
@@ -182,6 +176,6 @@ func TestBacktestOnHelios(t *testing.T) {
 		var s score
 		s.add(days, horizon, july)
 		t.Logf("%d days ahead: %s", horizon, s)
-		assert.Less(t, s.planError, 1.25*s.flatError)
+		assert.Greater(t, s.hoursMetByHighest, 0.9*s.hours)
 	}
 }

@@ -1,6 +1,7 @@
-package purchase
+package demand
 
 import (
+	"cmp"
 	"fmt"
 	"net/url"
 	"strings"
@@ -13,7 +14,7 @@ import (
 
 // Options say what to plan for.
 type Options struct {
-	date   time.Time      // Zero for the default.
+	date   time.Time
 	share  float64        // Of the hours, which are to have no queue.
 	prices billing.Prices // Of buying one GPU, if the request has any.
 }
@@ -25,13 +26,13 @@ const (
 
 // ParseOptions reads the parameters date, share and purchase_price of a plan that is made at asOf.
 func ParseOptions(params url.Values, asOf time.Time) (o Options, err error) {
-	if text := params.Get("date"); text != "" {
-		if o.date, err = tally.ParseDate(text, asOf.Location()); err != nil {
-			return o, fmt.Errorf("date must be a date such as 2027-06-01, got %q", text)
-		}
-		if indexOf(o.date) < indexOf(asOf) {
-			return o, fmt.Errorf("date must be %s or later, got %s", asOf.Format(time.DateOnly), text)
-		}
+	today := indexOf(asOf)
+	text := cmp.Or(params.Get("date"), dateOf(today+defaultDaysAhead))
+	if o.date, err = tally.ParseDate(text, asOf.Location()); err != nil {
+		return o, fmt.Errorf("date must be a date such as 2027-06-01, got %q", text)
+	}
+	if ahead := indexOf(o.date) - today; ahead < 0 || ahead > horizonDays {
+		return o, fmt.Errorf("date must be from %s to %s, got %s", dateOf(today), dateOf(today+horizonDays), text)
 	}
 	if o.share, err = parseShare(params.Get("share")); err != nil {
 		return o, err

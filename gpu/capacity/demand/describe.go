@@ -1,4 +1,4 @@
-package purchase
+package demand
 
 import (
 	"fmt"
@@ -9,16 +9,11 @@ import (
 	"github.com/varvedb/varve/gpu/capacity/billing"
 	"github.com/varvedb/varve/gpu/capacity/money"
 	"github.com/varvedb/varve/gpu/capacity/tally"
-	"github.com/varvedb/varve/gpu/capacity/trend"
 	"github.com/varvedb/varve/pkg/cliutil"
 )
 
-const (
-	// minFull is the share of its healthy GPUs with which a pool counts as full. Jobs seldom fit the last few.
-	minFull = 0.95
-	// Below minUsualAvailability, the cause is more likely power saving or a long maintenance than failures.
-	minUsualAvailability = 0.9
-)
+// Below minUsualAvailability, the cause is more likely power saving or a long maintenance than failures.
+const minUsualAvailability = 0.9
 
 // total is the sum of some lines.
 type total struct {
@@ -53,8 +48,8 @@ func (r Range) inGPUs() string {
 	return fmt.Sprintf("%s (%.0f to %.0f)", cliutil.Plural(int(r.Value), "GPU"), r.Low, r.High)
 }
 
-// summarize states the totals of the lines that have a plan.
-func (p *Plan) summarize(currency string) string {
+// summarize states the totals of the lines that have a plan. runsOut is the first date on which any lacks GPUs.
+func (p *Plan) summarize(currency, runsOut string) string {
 	planned := slices.DeleteFunc(slices.Clone(p.Lines), func(l Line) bool { return math.IsNaN(l.Needed.Value) })
 	today, lean := totalOf(planned, true), totalOf(planned, false)
 	unit := currency
@@ -68,6 +63,9 @@ func (p *Plan) summarize(currency string) string {
 	} else {
 		summary += fmt.Sprintf(". Without waste, buy %s.", lean.order(unit))
 	}
+	if runsOut > p.Date && runsOut != never && today.buy.Value == 0 {
+		summary += " Capacity runs out around " + runsOut + "."
+	}
 	if slices.ContainsFunc(planned, func(l Line) bool { return l.IsLowerBound }) {
 		summary += " The plan is a lower bound."
 	}
@@ -77,31 +75,25 @@ func (p *Plan) summarize(currency string) string {
 	return summary
 }
 
-// fullHours counts the hours of the last four weeks in which jobs may have waited for lack of GPUs.
-func (c candidate) fullHours() int {
-	hours := hoursOf(trend.Last(c.days, monthDays))
-	return len(slices.DeleteFunc(hours, func(h hour) bool { return h.allocated < minFull*h.healthy }))
-}
-
-// notes say what the candidate's line lacks or assumes.
-func (c candidate) notes(target int, l Line, isPriced bool) (notes []string) {
+// notes say what the pool's line lacks or assumes.
+func (o outlook) notes(l Line, isPriced bool) (notes []string) {
 	note := func(format string, args ...any) {
-		notes = append(notes, fmt.Sprintf("The %s ", billing.ProductOf(c.sample))+fmt.Sprintf(format, args...))
+		notes = append(notes, fmt.Sprintf("The %s ", billing.ProductOf(o.sample))+fmt.Sprintf(format, args...))
 	}
-	if target > c.latest {
-		note("has no plan: %s.", c.limit)
+	if o.obstacle != "" {
+		note("has no plan: %s.", o.obstacle)
 		return notes
 	}
 	if l.IsLowerBound {
 		note("was full for %s of the last four weeks. No scheduler reports queued GPUs, so the plan is a lower bound.",
-			cliutil.Plural(c.fullHours(), "hour"))
+			cliutil.Plural(o.fullHours, "hour"))
 	}
 	if l.Availability < minUsualAvailability {
 		note("was unhealthy, cordoned, drained or powered down for %.0f%% of the time. The plan assumes that this goes on.",
 			100*(1-l.Availability))
 	}
-	if silent := int(math.Round(c.now.owned - c.now.observed)); silent > 0 {
-		note("has %s in an unknown state, which the plan counts as owned.", cliutil.Plural(silent, "GPU"))
+	if o.silent() > 0 {
+		note("has %s in an unknown state, which the plan counts as owned.", cliutil.Plural(o.silent(), "GPU"))
 	}
 	if isPriced && math.IsNaN(l.Price) {
 		note("has no price.")
