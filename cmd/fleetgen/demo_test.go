@@ -72,7 +72,7 @@ func TestOneTeamOfTheDemoOverspends(t *testing.T) {
 				Now:            func() time.Time { return start },
 				Query:          ledgerOf(t, scenario),
 				Bucket:         objstore.NewInMemBucket(),
-			})
+			}, capacity.Memory{})
 			varve := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 				handler.ServeHTTP(w, r.WithContext(tenant.NewContext(r.Context(), demoTenant)))
 			})

@@ -164,7 +164,7 @@ func (s *server) addQueryRoutes(t *routeTable) {
 		Bucket:         s.bucket,
 		Now:            s.flags.now,
 		Reload:         s.reloadCapacityFiles,
-	})
+	}, capacity.Memory{Pool: s.queries, Limit: int64(s.flags.Query.MaxMemory)})
 	t.add(t.queryOneTenant, reports.ServeHTTP, "/api/v1/capacity", capacity.PricesPath, capacity.RunsPath,
 		capacity.ClosingPath)
 	t.add(t.adminTenant, reports.ServeHTTP, capacity.ClosePath, capacity.ReopenPath)

@@ -114,7 +114,7 @@ func (s *budgetSite) request(path string, code int) string {
 		Settings: func() *billing.Settings { return &s.settings }, Reload: func() error { return nil },
 		EvaluationGaps: func(context.Context, string) ([]block.TimeRange, error) { return s.gaps, nil },
 		Query:          s.loggedQuery, Bucket: s.bucket, Now: func() time.Time { return s.now },
-	}).ServeHTTP(w, httptest.NewRequestWithContext(ctx, http.MethodPost, path, nil))
+	}, Memory{}).ServeHTTP(w, httptest.NewRequestWithContext(ctx, http.MethodPost, path, nil))
 	require.Equal(s.t, code, w.Code, w.Body)
 	return w.Body.String()
 }

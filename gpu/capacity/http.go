@@ -6,18 +6,17 @@ package capacity
 import (
 	"cmp"
 	"context"
-	"encoding/json"
-	jsonv2 "encoding/json/v2"
-	"io"
 	"net/http"
 	"net/url"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/varvedb/varve/gpu/capacity/billing"
 	"github.com/varvedb/varve/gpu/capacity/report"
 	"github.com/varvedb/varve/gpu/capacity/runs"
+	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/httpapi"
 	"github.com/varvedb/varve/pkg/series"
@@ -28,7 +27,14 @@ import (
 // context.
 type Handler struct {
 	source billing.Source
+	memory Memory
 	gate   *fair.Gate
+}
+
+// Memory says where requests reserve what they hold. The zero value is unlimited.
+type Memory struct {
+	Pool  *budget.Pool // That of queries.
+	Limit int64        // For one request, in bytes.
 }
 
 // The other endpoints of Handler; see docs/reference/http-api.md.
@@ -45,10 +51,10 @@ const (
 const maxConcurrent = 4
 
 // NewHandler returns a handler.
-func NewHandler(source billing.Source) *Handler {
+func NewHandler(source billing.Source, memory Memory) *Handler {
 	// Requests choose only the range, up to tally.MaxLength, and label values. The limits on memory and time still apply.
 	source.Query = source.Query.AsInternal()
-	return &Handler{source: source, gate: fair.NewGate(maxConcurrent, nil)}
+	return &Handler{source: source, memory: memory, gate: fair.NewGate(maxConcurrent, nil)}
 }
 
 func (h *Handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
@@ -67,40 +73,34 @@ func (h *Handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 
-	result, err := h.admit(r, serve)
-	if err != nil {
+	if err := h.admit(w, r, serve); err != nil {
 		httpapi.WriteError(w, err)
-		return
 	}
-	w.Header().Set("X-Content-Type-Options", "nosniff")
-	w.Header().Set("Content-Security-Policy", "default-src 'none'; style-src 'unsafe-inline'")
-	if doc, ok := result.(document); ok {
-		w.Header().Set("Content-Type", doc.contentType)
-		if err := doc.write(w); err != nil {
-			panic(http.ErrAbortHandler) // The status has been sent, so only a broken response can tell the client.
-		}
-		return
-	}
-	httpapi.WriteData(w, result)
 }
 
-// document is a result that writes itself.
-type document struct {
-	contentType string
-	write       func(io.Writer) error
-}
-
-// admit parses the form, and calls serve in the tenant's turn.
-func (h *Handler) admit(r *http.Request, serve func(*http.Request) (any, error)) (any, error) {
+// admit calls serve in the tenant's turn, and sends its result. A slow client then holds memory, but no turn.
+func (h *Handler) admit(w http.ResponseWriter, r *http.Request, serve func(*http.Request) (*document, error)) error {
 	if err := r.ParseForm(); err != nil {
-		return nil, series.Errorf(series.Invalid, "parse parameters: %w", err)
+		return series.Errorf(series.Invalid, "parse parameters: %w", err)
 	}
-	release, err := h.gate.Acquire(r.Context())
+	endTurn, err := h.gate.Acquire(r.Context())
 	if err != nil {
-		return nil, err
+		return err
 	}
-	defer release()
-	return serve(r)
+	endTurn = sync.OnceFunc(endTurn)
+	defer endTurn()
+	ctx, memory, err := h.memory.Pool.Admit(r.Context(), h.memory.Limit)
+	if err != nil {
+		return err
+	}
+	defer memory.Close()
+
+	doc, err := serve(r.WithContext(ctx))
+	if err != nil {
+		return cmp.Or(budget.Preempted(ctx), err)
+	}
+	endTurn()
+	return doc.send(ctx, w)
 }
 
 // parse returns a request for the context's tenant, without its statements.
@@ -113,7 +113,7 @@ func (h *Handler) parse(ctx context.Context, params url.Values) (*request, error
 }
 
 // serveMonth closes or reopens a month, or says whether it can be closed, with the server's own settings.
-func (h *Handler) serveMonth(r *http.Request) (any, error) {
+func (h *Handler) serveMonth(r *http.Request) (*document, error) {
 	ctx := r.Context()
 	month := r.Form.Get("month")
 	if _, err := time.Parse(billing.MonthFormat, month); err != nil {
@@ -139,20 +139,20 @@ func (h *Handler) serveMonth(r *http.Request) (any, error) {
 	book := &req.report.Book
 	switch {
 	case r.URL.Path == ClosingPath:
-		return book.Readiness(ctx, h.source.Bucket, h.source.Query, obstacle)
+		return asJSON(book.Readiness(ctx, h.source.Bucket, h.source.Query, obstacle))
 	case r.URL.Path == ReopenPath:
-		return book.Reopen(ctx, h.source.Bucket, h.source.Query, force)
+		return asJSON(book.Reopen(ctx, h.source.Bucket, h.source.Query, force))
 	case obstacle != nil:
 		return nil, obstacle
 	}
-	return book.Close(ctx, h.source.Bucket, h.source.Query, force)
+	return asJSON(book.Close(ctx, h.source.Bucket, h.source.Query, force))
 }
 
 // runsPerPage is the default limit at RunsPath.
 const runsPerPage = "50"
 
 // render serves the endpoints that change nothing: suspects, runs, prices and reports.
-func (h *Handler) render(r *http.Request) (any, error) {
+func (h *Handler) render(r *http.Request) (*document, error) {
 	ctx, params := r.Context(), r.Form
 	if r.URL.Path == RunsPath {
 		params.Set("table", report.Runs)
@@ -165,50 +165,19 @@ func (h *Handler) render(r *http.Request) (any, error) {
 	book := req.report.Book
 	switch r.URL.Path {
 	case SuspectsPath:
-		return report.FindSuspects(ctx, h.source.Query, book.Scope)
+		return asJSON(report.FindSuspects(ctx, h.source.Query, book.Scope))
 	case RunsPath, PricesPath:
 		if err := book.Load(ctx, h.source.Bucket); err != nil {
 			return nil, err
 		}
 		if r.URL.Path == PricesPath {
-			return book.Schedule(ctx, h.source.Query, params["model"])
+			return asJSON(book.Schedule(ctx, h.source.Query, params["model"]))
 		}
-		return runs.List(ctx, h.source.Bucket, h.source.Query, book, req.report.Runs, req.report.Limit)
+		return asJSON(runs.List(ctx, h.source.Bucket, h.source.Query, book, req.report.Runs, req.report.Limit))
 	}
 	built, err := report.Build(ctx, h.source, req.report)
 	if err != nil {
 		return nil, err
 	}
-	return req.documentOf(built), nil
-}
-
-// documentOf returns a report in the request's format.
-func (r *request) documentOf(built *report.Report) document {
-	switch r.report.Format {
-	case "text":
-		return document{"text/plain; charset=utf-8", func(w io.Writer) error { return built.WriteText(w, r.text) }}
-	case "html":
-		return document{"text/html; charset=utf-8", built.WriteHTML}
-	case "csv":
-		return document{"text/csv; charset=utf-8", func(w io.Writer) error {
-			if r.hasNotes {
-				if err := writeJSONLine(w, append([]string{}, built.Caveats()...)); err != nil {
-					return err
-				}
-			}
-			return built.Tables[0].WriteCSV(w)
-		}}
-	}
-	return document{"application/json", func(w io.Writer) error {
-		return writeJSONLine(w, httpapi.Response[*report.Report]{Status: httpapi.Success, Data: built})
-	}}
-}
-
-// writeJSONLine writes what json.Encoder would, without holding all of it.
-func writeJSONLine(w io.Writer, value any) error {
-	if err := jsonv2.MarshalWrite(w, value, json.DefaultOptionsV1()); err != nil {
-		return err
-	}
-	_, err := io.WriteString(w, "\n")
-	return err
+	return req.documentOf(built)
 }

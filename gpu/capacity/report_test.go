@@ -323,7 +323,7 @@ func (s *store) handler(settings billing.Settings, now time.Time) *Handler {
 		Settings: func() *billing.Settings { return &settings }, Query: s.query, Bucket: objstore.NewInMemBucket(),
 		EvaluationGaps: func(context.Context, string) ([]block.TimeRange, error) { return nil, nil },
 		Now:            func() time.Time { return now },
-	})
+	}, Memory{})
 }
 
 func TestReportExplainsWhatItLacks(t *testing.T) {

@@ -72,7 +72,7 @@ func newRecordedSite(t *testing.T, organization string, gpus map[string]func(tim
 		Query: s.db.Query, Bucket: objstore.NewInMemBucket(), Now: func() time.Time { return s.now },
 		EvaluationGaps: func(context.Context, string) ([]block.TimeRange, error) { return s.gaps, nil },
 	}
-	s.handler, s.recorder = capacity.NewHandler(source), spending.NewRecorder(source)
+	s.handler, s.recorder = capacity.NewHandler(source, capacity.Memory{}), spending.NewRecorder(source)
 	return s
 }
 

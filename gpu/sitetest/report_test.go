@@ -46,7 +46,7 @@ func readAccount(t *testing.T, s *store, end time.Time) account {
 		Reload:         func() error { return nil },
 		EvaluationGaps: func(context.Context, string) ([]block.TimeRange, error) { return nil, nil },
 		Now:            func() time.Time { return time.Date(2026, 4, 7, 0, 0, 0, 0, time.UTC) },
-	})
+	}, capacity.Memory{})
 	post := func(url string) *httptest.ResponseRecorder {
 		w := httptest.NewRecorder()
 		handler.ServeHTTP(w, httptest.NewRequestWithContext(tenant.NewContext(t.Context(), "a"), http.MethodPost, url, nil))

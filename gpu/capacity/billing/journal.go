@@ -65,6 +65,9 @@ func (j *journal) load(ctx context.Context, of tally.Span) (statements []*statem
 		case withdrawn > 0:
 			withdrawn--
 		default:
+			if err := tally.Hold(ctx, s.countLines()*tally.AmountBytes); err != nil {
+				return nil, err
+			}
 			statements = slices.Insert(statements, 0, s)
 		}
 	}

@@ -157,6 +157,11 @@ func (p Product) String() string {
 	return fmt.Sprintf("model %q in cluster %q", p.model, p.cluster)
 }
 
+// subject returns only what covers depends on.
+func (p Price) subject() Price {
+	return Price{Cluster: p.Cluster, Model: p.Model, Abbreviated: p.Abbreviated}
+}
+
 func (p Price) covers(of Product) bool {
 	if p.Cluster != "" && p.Cluster != of.cluster {
 		return false

@@ -1,6 +1,8 @@
 package billing
 
 import (
+	"math/rand/v2"
+	"slices"
 	"testing"
 	"time"
 
@@ -41,5 +43,28 @@ func TestStatementsKeepRestrictions(t *testing.T) {
 		labels.MustNewMatcher(labels.MatchEqual, "__name__", "up"):        0,
 	} {
 		require.Equal(t, want, new(Book).newLineReader([]*labels.Matcher{m}).visible(lines).Sum(), m)
+	}
+}
+
+func TestPriceListFindsTheFirstMatch(t *testing.T) {
+	random := rand.New(rand.NewPCG(1, 2))
+	pick := func(names ...string) string { return names[random.IntN(len(names))] }
+	day := func() time.Time { return time.Date(2026, 1, 1+random.IntN(20), 0, 0, 0, 0, time.UTC) }
+	for range 200 {
+		prices := make(Prices, random.IntN(12))
+		for i := range prices {
+			prices[i] = Price{
+				From: day(), Cluster: pick("", "east"), Model: pick("", "H100", "H100 NVL", "A100"),
+				Abbreviated: random.IntN(2) == 0, PerHour: float64(i),
+			}
+		}
+		list := NewPriceList(prices)
+		for range 20 {
+			of, at := Product{pick("east", "west"), pick("H100", "NVIDIA H100 NVL", "unknown")}, day()
+			i := slices.IndexFunc(prices, func(p Price) bool { return !p.From.After(at) && p.covers(of) })
+			got, ok := list.find(of, at)
+			require.Equal(t, i >= 0, ok)
+			require.True(t, !ok || got == prices[i])
+		}
 	}
 }

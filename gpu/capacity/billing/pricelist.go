@@ -69,10 +69,15 @@ func (l *PriceList) of(product Product) Prices {
 	if isKnown {
 		return prices
 	}
+	isCovered := map[Price]bool{} // Most prices differ only in their date, and comparing names is slow.
 	for _, p := range l.all {
+		subject := p.subject()
+		if _, isKnown := isCovered[subject]; !isKnown {
+			isCovered[subject] = p.covers(product)
+		}
 		// A price applies only until one that takes precedence begins.
 		beginsEarlier := len(prices) == 0 || p.From.Before(prices[len(prices)-1].From)
-		if beginsEarlier && p.covers(product) {
+		if beginsEarlier && isCovered[subject] {
 			prices = append(prices, p)
 		}
 	}

@@ -12,6 +12,7 @@ import (
 	"github.com/varvedb/varve/gpu/capacity/money"
 	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/gpu/ledger"
+	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/series"
@@ -57,6 +58,13 @@ const (
 	// Tolerance is in GPU-seconds. It is far above the rounding errors of a day's sum, and below any step.
 	Tolerance = 0.5
 )
+
+func (s *statement) countLines() (n int) {
+	for _, day := range slices.Concat(s.Days, s.Corrections) {
+		n += len(day.Lines)
+	}
+	return n
+}
 
 type billedDay struct {
 	tally.Span
@@ -177,7 +185,9 @@ func (bk *Book) readCorrections(ctx context.Context, query rules.QueryFunc) (pen
 		for _, day := range s.Days {
 			spans = append(spans, day.Span)
 		}
-		days, _, err := bk.readDays(ctx, query, spans) // Ignore the warnings: the control total reveals any missing data.
+		ofMonth, release := budget.Scope(ctx)              // Only the differences are kept.
+		days, _, err := bk.readDays(ofMonth, query, spans) // Ignore the warnings: the control total reveals missing data.
+		release(0)
 		if err != nil {
 			return nil, nil, fmt.Errorf("compare %s with its statement: %w", s.Month, err)
 		}
@@ -186,7 +196,7 @@ func (bk *Book) readCorrections(ctx context.Context, query rules.QueryFunc) (pen
 			switch differences := day.minus(before); {
 			case len(differences) == 0:
 			case day.hasLostData(before):
-				lost = append(lost, day)
+				lost = append(lost, billedDay{Span: day.Span})
 			default:
 				day.Lines = differences
 				pending = append(pending, day)

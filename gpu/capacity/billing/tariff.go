@@ -153,13 +153,24 @@ func (t Tariff) Notes(seconds tally.Amounts) (notes []string) {
 	if !bk.IsEstimate && (bk.SeesSubset() || bk.Cluster != "") {
 		return notes
 	}
+	isChecked := map[Price]bool{}
+	var unused []Price
 	for _, p := range bk.Prices.All() {
-		if p.From.Before(bk.End) && !slices.ContainsFunc(t.products, p.covers) {
-			notes = append(notes, fmt.Sprintf("The price of %s matches no GPU in this time range. The models are %s; "+
-				"the clusters are %s.",
-				cliutil.Printable(p.describe(bk.Currency)), cliutil.Printable(seconds.List("model")),
-				cliutil.Printable(cmp.Or(seconds.List("cluster"), "unnamed"))))
+		if p.From.Before(bk.End) && !isChecked[p.subject()] {
+			isChecked[p.subject()] = true
+			if !slices.ContainsFunc(t.products, p.covers) {
+				unused = append(unused, p)
+			}
 		}
+	}
+	for _, p := range unused[:min(len(unused), maxNames)] {
+		notes = append(notes, fmt.Sprintf("The price of %s matches no GPU in this time range. The models are %s; "+
+			"the clusters are %s.",
+			cliutil.Printable(p.describe(bk.Currency)), cliutil.Printable(seconds.List("model")),
+			cliutil.Printable(cmp.Or(seconds.List("cluster"), "unnamed"))))
+	}
+	if more := len(unused) - maxNames; more > 0 {
+		notes = append(notes, fmt.Sprintf("The same goes for %s.", cliutil.Plural(more, "further price")))
 	}
 	return notes
 }

@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"github.com/varvedb/varve/gpu/capacity/table"
+	"github.com/varvedb/varve/gpu/capacity/tally"
 )
 
 // Definition defines a table, or one of the other parts of a report.
@@ -113,7 +114,10 @@ func (d *Definition) finish(r *reader, t table.Table) *table.Table {
 	}
 	isReordered := req.Rows.Sort != "" || req.Rows.IsAscending
 	if isStreamed := !isReordered && (req.Format == "json" || req.Format == "csv"); t.Stream != nil && !isStreamed {
-		t.Rows, t.Stream = slices.Collect(t.Stream), nil
+		const cellBytes = 64
+		if r.check(tally.Hold(r.ctx, t.TotalRows*len(t.Columns)*cellBytes)) {
+			t.Rows, t.Stream = slices.Collect(t.Stream), nil
+		}
 	}
 	if d == req.Table && !d.pagesItself {
 		d.arrange(r, &t)

@@ -15,6 +15,7 @@ import (
 	"github.com/varvedb/varve/gpu/capacity/table"
 	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/gpu/ledger"
+	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/tenant"
 )
@@ -128,7 +129,10 @@ func readQuotas(ctx context.Context, query rules.QueryFunc, book *billing.Book) 
 	}
 	// A month at a time bounds the memory.
 	for _, month := range book.Span().Split(book.Span().Starts("month")) {
-		if err := readQuotaHours(tally.NewReader(everything, query), book, fleet, month, &q); err != nil {
+		ofMonth, release := budget.Scope(everything)
+		err := readQuotaHours(tally.NewReader(ofMonth, query), book, fleet, month, &q)
+		release(0)
+		if err != nil {
 			return none, err
 		}
 	}

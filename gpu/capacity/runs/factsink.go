@@ -31,6 +31,9 @@ func startFact(rd *tally.Reader, f fact, expr string, at time.Time) *factSink {
 	return sink
 }
 
+// Size counts each amount twice, because it has the ID of its run.
+func (s *factSink) Size() int { return 2 * tally.AmountBytes * len(s.found) }
+
 // Retract drops everything, because the query has only one step.
 func (s *factSink) Retract(int64) {
 	s.found = nil

@@ -12,10 +12,12 @@ import (
 	"github.com/prometheus/prometheus/util/annotations"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/rules"
 )
 
-// Reader runs queries concurrently.
+// Reader runs queries concurrently. It reserves the memory of their results in the budget of its context, where it
+// stays reserved, because a report keeps them.
 type Reader struct {
 	ctx   context.Context
 	query rules.QueryFunc
@@ -27,6 +29,20 @@ type Reader struct {
 
 // QueriesAtOnce limits the concurrency of a Reader.
 const QueriesAtOnce = 4
+
+// These estimates include what is made from a result: the copies of an amount in groups, and the row of a series.
+const (
+	AmountBytes = 128
+	seriesBytes = 512
+)
+
+// Hold reserves memory for a report until the end of its request, or of its budget.Scope.
+func Hold(ctx context.Context, bytes int) error {
+	if err := budget.FromContext(ctx).Reserve(int64(bytes)); err != nil {
+		return fmt.Errorf("the report does not fit; choose a shorter range, a cluster or a team: %w", err)
+	}
+	return nil
+}
 
 // NewReader returns a reader. Wait adds the warnings of its queries to the given ones.
 func NewReader(ctx context.Context, query rules.QueryFunc, warnings ...string) *Reader {
@@ -48,6 +64,13 @@ func (rd *Reader) evaluate(expr string, steps rules.Steps, store func(promql.Mat
 	m, err := rd.query(rd.ctx, rules.Query{Expr: expr, Steps: steps, OnAnnotations: rd.addWarnings})
 	if err != nil {
 		return fmt.Errorf("query %s: %w", expr, err)
+	}
+	bytes := m.TotalSamples() * AmountBytes
+	for _, s := range m {
+		bytes += seriesBytes + budget.LabelsSize(s.Metric)
+	}
+	if err := Hold(rd.ctx, bytes); err != nil {
+		return err
 	}
 	rd.mu.Lock()
 	defer rd.mu.Unlock()
@@ -100,19 +123,23 @@ func (rd *Reader) StartSpans(dst Timeline, spans []Span, expr func(length time.D
 	}
 }
 
+// Sink keeps the result of a query in a form of its own.
+type Sink interface {
+	rules.Sink
+	// Size returns the bytes that it holds.
+	Size() int
+}
+
 // StartInto is like StartInstant, but passes the result to a sink.
-func (rd *Reader) StartInto(sink rules.Sink, expr string, at time.Time) {
+func (rd *Reader) StartInto(sink Sink, expr string, at time.Time) {
 	rd.group.Go(func() error {
 		q := rules.Query{Expr: expr, Steps: rules.At(at.UnixMilli()), OnAnnotations: rd.addWarnings}
 		if err := q.Into(rd.ctx, rd.query, sink); err != nil {
 			return fmt.Errorf("query %s: %w", expr, err)
 		}
-		return nil
+		return Hold(rd.ctx, sink.Size())
 	})
 }
-
-// Go starts a function whose queries depend on each other. Wait returns its error.
-func (rd *Reader) Go(read func() error) { rd.group.Go(read) }
 
 // Wait returns the warnings of all queries.
 func (rd *Reader) Wait() ([]string, error) {
