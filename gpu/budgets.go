@@ -7,7 +7,7 @@ import (
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// The series of spend are inputs of rules/budgets.yml, and not results of the model: package capacity computes them
+// The series of spend are inputs of rules/budgets.yml, and not results of the model: package spending computes them
 // each hour, and nothing computes them again. See docs/guides/budgets.md.
 
 // SpendFigure is an amount that is recorded for each team and for each department.
@@ -28,6 +28,12 @@ const (
 // MetricBill has a single sample for each bill of a team.
 const MetricBill = source.ReservedPrefix + "team_bill"
 
+// The figures of each served model in the last 24 hours.
+const (
+	MetricTokenCost = source.ReservedPrefix + "served_cost_per_million_tokens"
+	MetricUncounted = source.ReservedPrefix + "served_uncounted_ratio"
+)
+
 // Metric returns the name of a figure's series, given their value of tenant.SumLabel.
 func (f SpendFigure) Metric(sumOf string) string {
 	return source.ReservedPrefix + sumOf + "_" + string(f)
@@ -44,7 +50,7 @@ func MetricsOf(figures ...SpendFigure) (names []string) {
 // SpendMetrics has the names of all series of spend. It must not be modified.
 var SpendMetrics = append(
 	MetricsOf(Spend, Budget, ProjectedSpend, ProjectionError, OverrunProjection, PeriodEnd, DaySpend, UsualDaySpend),
-	MetricBill)
+	MetricBill, MetricTokenCost, MetricUncounted)
 
 // IsBudgetAlert reports whether an expression is that of a built-in alert on the series of spend.
 func (m *Model) IsBudgetAlert(expr string) bool {

@@ -134,6 +134,9 @@ ledger_quota_gpus: The quota of a scheduler's queue, in GPUs, or NaN if it inclu
 ledger_tokens: Tokens of a workload during one step. Add them up with sum_over_time.
 ledger_token_seconds: Charged GPU time of a workload during a step in which it counts tokens.
 ledger_token_joules: GPU energy of a workload during a step in which it counts tokens.
+ledger_served_tokens: Generated or prompt tokens of a served model during one step. Add them up with sum_over_time.
+ledger_served_seconds: Charged GPU time of the replicas of a served model that have counted tokens during one step.
+ledger_served_joules: GPU energy of the replicas of a served model that have counted tokens during one step.
 ledger_recorded_seconds: Length of each recorded step.
 
 usage_workload_active_seconds: GPU time of a workload during one step, times a reading such as its utilization.
@@ -170,6 +173,8 @@ team_overrun_projection: Last known projection of a team's spend while an overru
 team_period_end_timestamp_seconds: Time at which the period of a team's budget ends. Recorded hourly.
 team_day_spend: Spend of a team in the last 24 hours. Recorded hourly.
 team_usual_day_spend: Spend of a team on the costliest day of a usual week. Recorded hourly.
+served_cost_per_million_tokens: Cost of a million generated tokens, or of all tokens, in the last 24 hours. Recorded hourly.
+served_uncounted_ratio: Share of a served model's GPU time in the last 24 hours that had no token counts. Recorded hourly.
 department_spend: What a department owes for its budget's period so far, or else for the month. Recorded hourly.
 department_budget: Budget of a department for the period. Recorded hourly.
 department_projected_spend: What a department is expected to owe at the end of the period. Recorded hourly.

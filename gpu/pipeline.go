@@ -108,7 +108,7 @@ func (p *pipeline) runStep(at int64, in *source.Input, decided decisions, out *o
 	if p.onlyFinds {
 		return
 	}
-	holdings := ledger.Run(p.allocation, p.activity, p.failures, out)
+	holdings := ledger.Run(p.allocation, p.activity, p.failures, p.signals.Reports, out)
 	p.runs.Run(run.Input{Holdings: holdings, Hosts: p.allocation.Hosts, Progress: p.progress, Failures: p.failures}, out)
 
 	for _, r := range p.step.FailedReads {

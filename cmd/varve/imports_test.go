@@ -28,8 +28,8 @@ var layerings = []string{
 	"gpu/capacity > gpu > gpu/run > gpu/ledger gpu/verdict > gpu/failure > gpu/activity > gpu/progress gpu/finding > " +
 		"gpu/signal > gpu/allocation > gpu/inventory > gpu/output > gpu/source",
 	"gpu/capacity > gpu/capacity/report > gpu/capacity/runs gpu/capacity/spending gpu/capacity/demand > " +
-		"gpu/capacity/billing > gpu/capacity/org > gpu/capacity/tally gpu/capacity/table > " +
-		"gpu/capacity/money",
+		"gpu/capacity/tokens > gpu/capacity/billing > gpu/capacity/org > " +
+		"gpu/capacity/tally gpu/capacity/table > gpu/capacity/money",
 	"admin/exporter > admin/backup admin/importer admin/inventory",
 	"gpu/gputest > gpu",
 	"ingester/rpc > ingester > ingester/shipper ingester/memory > " +

@@ -113,7 +113,8 @@ func TestCosts(t *testing.T) {
 	require.Equal(t, "240.00 EUR", report.Findings[1].Answer)
 	require.Equal(t, []table.Record{{
 		"from": "2026-03-30T10:00:00Z", "to": "2026-03-30T20:00:00Z", "cluster": "", "node": "n1", "gpu": "3",
-		"status": "", "reasons": "xid", "sources": "", "downtime": 10.0, "team": "a", "workload": "train", "jobs": "train",
+		"status": "", "reasons": "xid", "sources": "", "namespace": "",
+		"downtime": 10.0, "team": "a", "workload": "train", "jobs": "train",
 		"failureCost": 240.0, "lost": 80.0, "unhealthy": 10.0, "missing": 0.0, "blocked": 70.0, "unavailable": 0.0,
 		"id": "20260330-100000-316b6f61", "incident": "20260330-100000-316b6f61", "part": "",
 	}}, report.records("failures"))

@@ -68,6 +68,7 @@ func TestTablesNameSlurmJobs(t *testing.T) {
 	s.during(0, 30, 1, run.MetricInfo, "cluster=west workload=48230 job_name=docking")
 	s.book(0, 30, 1, job+"state=busy")
 	s.during(0, 30, 1e6, tokensMetric, job)
+	s.during(0, 30, 3600, tokenSecondsMetric, job)
 	s.during(0, 30, 3600, ledger.WorkloadMeasuredSeconds, job+"reading=utilization")
 	s.during(0, 30, 60, ledger.WorkloadActiveSeconds, job+"reading=utilization")
 	s.during(0, 30, 1<<30, ledger.WorkloadMemoryBytes, job)
@@ -180,4 +181,23 @@ func TestParametersThatDoNotApply(t *testing.T) {
 	t.Run("the defaults that varve capacity sends", func(t *testing.T) {
 		require.Contains(t, s.get("/?table=budgets&offset=0&sort=&limit=&user=", http.StatusOK), "Budgets")
 	})
+}
+
+func TestWorkloadsOfEqualNamesStayApart(t *testing.T) {
+	s := newStore(t)
+	for namespace, gpus := range map[string]float64{"prod": 2, "staging": 1} {
+		workload := "team=a model=H100 workload=chat namespace=" + namespace
+		s.book(0, 30, gpus, workload+" state=busy")
+		s.during(0, 30, 1e6, tokensMetric, workload)
+		s.during(0, 30, 3600*gpus, tokenSecondsMetric, workload)
+		s.during(0, 30, 3600*gpus, ledger.WorkloadMeasuredSeconds, workload+" reading=utilization")
+		s.during(0, 30, 60, ledger.WorkloadActiveSeconds, workload+" reading=utilization")
+		s.during(0, 30, 1<<30, ledger.WorkloadMemoryBytes, workload)
+		s.during(0, 30, 3600*gpus, ledger.WorkloadOversizedSeconds, workload+" held=7g.80gb fits=1g.10gb")
+	}
+	h := s.handler(billing.Settings{}, afterHours(30))
+	for _, id := range []string{"workloads", "tokens", "oversized", "growth"} {
+		require.Equal(t, []string{"prod | chat", "staging | chat"},
+			fetchData[Report](t, h, "/?team=a&table="+id).lines(id, "namespace workload"), id)
+	}
 }

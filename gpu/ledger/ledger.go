@@ -13,6 +13,7 @@ import (
 	"github.com/varvedb/varve/gpu/failure"
 	"github.com/varvedb/varve/gpu/inventory"
 	"github.com/varvedb/varve/gpu/output"
+	"github.com/varvedb/varve/gpu/signal"
 	"github.com/varvedb/varve/gpu/source"
 )
 
@@ -49,7 +50,7 @@ func Metrics() []string {
 	return []string{
 		GPUSeconds, GPUJoules, RecordedSeconds, NodeUnownedSeconds, ExporterOnlySeconds, metricBusyClock, metricHeldMemory,
 		WorkloadActiveSeconds, WorkloadMeasuredSeconds, WorkloadMemoryBytes, WorkloadOversizedSeconds,
-		TeamActiveSeconds, TeamMeasuredSeconds, TeamMemoryBytes,
+		TeamActiveSeconds, TeamMeasuredSeconds, TeamMemoryBytes, ServedSeconds, ServedJoules,
 	}
 }
 
@@ -120,13 +121,19 @@ type ledger struct {
 	entries  []entry // The entries of the current GPU.
 	labels   []string
 	holdings Holdings
+	reports  signal.Reports
+	serving  map[allocation.Workload][]servingTime
 }
 
 // Run books the current step of all GPUs, and returns what each workload has held.
-func Run(held *allocation.Tracker, tasks *activity.Tracker, failures *failure.Tracker, out *output.Writer) Holdings {
+func Run(
+	held *allocation.Tracker, tasks *activity.Tracker, failures *failure.Tracker, reports signal.Reports,
+	out *output.Writer,
+) Holdings {
 	l := &ledger{
 		out: out, activity: tasks, failures: failures, seconds: source.Seconds(out.Steps.Interval), holdings: Holdings{},
-		phase: roundingPhase(out.Time, out.Steps.Interval),
+		phase: roundingPhase(out.Time, out.Steps.Interval), reports: reports,
+		serving: map[allocation.Workload][]servingTime{},
 	}
 	out.AddTotal(RecordedSeconds, l.seconds)
 	usage := newUsageRecorder(held.GPUs, out)
@@ -152,6 +159,7 @@ func Run(held *allocation.Tracker, tasks *activity.Tracker, failures *failure.Tr
 	for _, u := range held.Unplaced {
 		l.bookUnplaced(u)
 	}
+	l.recordServing()
 	return l.holdings
 }
 
@@ -166,6 +174,7 @@ func (l *ledger) bookUnplaced(u allocation.Unplaced) {
 		"state", Busy, "ownership", Unobserved)
 	l.out.AddTotal(GPUSeconds, seconds, u.AppendWorkloadLabels(l.labels)...)
 	l.holdings.add(u.NodeKey, u.Model, entry{state: Busy, owner: u.Owner}, seconds)
+	l.noteServing(u.Cluster, servingTime{u.Owner, u.Model, seconds, math.NaN(), true})
 }
 
 // addCarried books the unplaced amounts that a GPU carries as bookUnplaced would, in place of time without an owner.
@@ -382,6 +391,7 @@ func (l *ledger) book(d *allocation.GPU, e entry, seconds, joules float64) {
 		"failed_node", e.failedNode, "failure", e.failure)
 	if e.owner != nil && e.owner.IsNamed() {
 		l.labels = e.owner.AppendWorkloadLabels(l.labels)
+		l.noteServing(d.Cluster, servingTime{e.owner, model, seconds, joules, e.isBilled()})
 		if h := l.holdings.add(d.Host.NodeKey, model, e, seconds); e.state == Busy || e.state == Unknown {
 			h.Clocks.add(d)
 		}

@@ -41,12 +41,14 @@ groups:
             unless on (cluster, namespace, workload) varve:ledger_workload_seconds{state="busy"})
       - record: varve:ledger_token_seconds
         expr: |
-          sum without (state, ownership) (
+          sum without (served_model) (varve:ledger_served_seconds)
+          or on (cluster, namespace, workload) sum without (state, ownership) (
             varve:ledger_workload_seconds{state=~"busy|idle|stalled"}
             and on (cluster, namespace, workload) varve:workload_tokens_per_second)
       - record: varve:ledger_token_joules
         expr: |
-          sum without (rack, node, gpu, uuid, state, ownership) (
+          sum without (served_model) (varve:ledger_served_joules)
+          or on (cluster, namespace, workload) sum without (rack, node, gpu, uuid, state, ownership) (
             varve:ledger_gpu_joules{state=~"busy|idle|stalled"}
             and on (cluster, namespace, workload) varve:workload_tokens_per_second)
       # For GPUWorkloadStalled. It must follow the sums that it reads.

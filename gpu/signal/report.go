@@ -14,7 +14,12 @@ type Report struct {
 	Checkpoints, CheckpointSeconds Counter
 	// Servers has an entry for each pod that serves requests, or for "" if its metrics name none.
 	Servers map[string]ServerState
+	// Models says which pods have counted the tokens of which models, in any order.
+	Models []Served
 }
+
+// Served is a model as its clients name it, in a pod. The pod is "" if the metrics name none.
+type Served struct{ Pod, Model string }
 
 // ServerState says how a server gets on with its requests. The state of several servers is the highest of their states.
 type ServerState int

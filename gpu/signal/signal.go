@@ -24,7 +24,7 @@ const (
 
 // Metrics returns the names of the series that this stage computes.
 func Metrics() []string {
-	return []string{metricLossNotFinite, metricStuckRequests, MetricUnmatched, MetricFailedReads}
+	return []string{metricLossNotFinite, metricStuckRequests, MetricUnmatched, MetricFailedReads, MetricServedTokens}
 }
 
 // recordLevel is the kind of the records in the model checkpoint that hold Tracker.fallen.
@@ -123,6 +123,7 @@ func (t *Tracker) Run(rows []*source.Row, gpus []*allocation.GPU, out *output.Wr
 		dir:        newDirectory(t.step, gpus, rows, out),
 		values:     map[signalKey]*combination{},
 		serving:    engines{},
+		servers:    servers{},
 		lastFallen: lastFallen,
 		lastSum:    map[*source.LabelSet]*labels.Matcher{},
 		wasDown:    map[*source.LabelSet]bool{},
@@ -140,6 +141,7 @@ func (t *Tracker) Run(rows []*source.Row, gpus []*allocation.GPU, out *output.Wr
 		}
 	}
 	s.serving.record(out, t.Reports)
+	s.servers.record(out, t.Reports)
 	for k, level := range t.fallen {
 		node := source.NodeKey{Cluster: k.cluster, Node: k.node}
 		out.SaveOfNode(node, recordLevel, level, append(k.labels(), "metric", k.metric)...)
@@ -153,6 +155,7 @@ type signalStep struct {
 	dir     *directory
 	values  map[signalKey]*combination
 	serving engines
+	servers servers
 
 	// lastFallen is Tracker.fallen of the last step.
 	lastFallen map[signalKey]float64
@@ -200,9 +203,14 @@ func (s *signalStep) addWorkloadSignal(r *source.Row, previous float64) {
 	}
 	key := signalKey{metric: r.RecordedName, workload: s.dir.workloadOf(r)}
 	if key.workload == nil {
-		if !r.IsSampled() { // A sampled value can be minutes old, and its pod may have ended since.
+		// A sampled value can be minutes old, and its pod may have ended since. A serving counter is also read as a rate.
+		if !r.IsSampled() && r.Traits&source.CountsServing == 0 {
 			s.out.AddTotal(MetricUnmatched, 1, "source", r.Name)
 		}
+		return
+	}
+	if r.Traits&source.CountsServing != 0 {
+		s.servers.add(key.workload, r, previous)
 		return
 	}
 	if r.Traits&source.CountsProgress != 0 {

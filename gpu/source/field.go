@@ -118,6 +118,7 @@ const (
 	SumsByNode                       // Only its sum for each node is recorded.
 	isTime                           // It is a time in the life of a pod or job.
 	CountsProgress                   // It is a workload's count of its steps or training checkpoints.
+	CountsServing                    // It is an inference engine's count of its tokens or requests.
 	isDescription                    // Its labels describe a workload or a namespace.
 	ofNoNode                         // It is a fact about no node, whatever labels its scrape has added.
 	isTotal                          // It serves only a scheduler's own totals.
@@ -247,6 +248,10 @@ var Traits = map[Field]Trait{
 	FieldSteps:                          OfWorkload | CountsProgress,
 	FieldCheckpoints:                    OfWorkload | CountsProgress,
 	"workload_checkpoint_seconds_total": OfWorkload | CountsProgress,
+
+	FieldGeneratedTotal: OfWorkload | CountsServing,
+	FieldPromptTotal:    OfWorkload | CountsServing,
+	FieldRequestsTotal:  OfWorkload | CountsServing,
 }
 
 // UnmarshalYAML implements yaml.Unmarshaler.

@@ -28,6 +28,11 @@ const (
 	FieldRunningRequests Field = "workload_running_requests"
 	FieldWaitingRequests Field = "workload_waiting_requests"
 
+	// The counters of an inference engine.
+	FieldGeneratedTotal Field = "workload_generated_tokens_total"
+	FieldPromptTotal    Field = "workload_prompt_tokens_total"
+	FieldRequestsTotal  Field = "workload_requests_total"
+
 	FieldGlobalStep  Field = "workload_global_step"
 	FieldSteps       Field = "workload_steps_total"
 	FieldCheckpoints Field = "workload_checkpoints_total"
@@ -62,7 +67,7 @@ func (m metric) checkSignal(f Field) error {
 // signalSchema omits the labels of scrape jobs, so that a series that is scraped twice counts once.
 func (s *Source) signalSchema(cfg Config) *Schema {
 	l := &s.Labels
-	names := slices.Concat(s.labelNames(cfg), l.Host, l.Device, l.Port, l.Rack, l.CDU, l.Loop, l.Engine)
+	names := slices.Concat(s.labelNames(cfg), l.Host, l.Device, l.Port, l.Rack, l.CDU, l.Loop, l.Engine, l.ServedModel)
 	return newSchema(slices.DeleteFunc(names, func(name string) bool {
 		namesTeam := slices.Contains(cfg.TeamLabels, name) && !slices.Contains(l.Namespace, name)
 		return name == model.JobLabel || namesTeam
@@ -153,8 +158,8 @@ func (s *Scanner) appendSignals(
 ) ([]*Row, error) {
 	tables, err := s.readEach(ctx, reads, func(ctx context.Context, read *Read) ([]Row, error) {
 		readSteps := steps
-		if Levels[read.Field] != "" || read.Traits&CountsProgress != 0 { // These are compared with the step before.
-			readSteps.Start -= steps.Interval
+		if Levels[read.Field] != "" || read.Traits&(CountsProgress|CountsServing) != 0 {
+			readSteps.Start -= steps.Interval // These are compared with the step before.
 		}
 		only, needed := changedTargets(ctx, query, readSteps, read)
 		if !needed {

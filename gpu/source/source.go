@@ -38,6 +38,8 @@ type Source struct {
 		Job, User, Pod, Namespace, Workload, Kind, Resource    []string
 		Claim, Consumer, Pool                                  []string
 		Host, Device, Port, Rack, CDU, Loop, Replica, Engine   []string
+
+		ServedModel []string `yaml:"served_model"`
 	}
 	Fields map[Field][]metric
 	Enable struct {

@@ -9,11 +9,15 @@ labels:
   index: [gpu]
   replica: [engine, model_name]
   engine: [engine]
+  served_model: [model_name]
 # These pods pass on the metrics of others.
 exporter_pods: .*(node-exporter|pushgateway|collector).*
 fields:
   workload_tokens_per_second: [{metric: generation_tokens_total, function: rate, combine: sum}]
   workload_prompt_tokens_per_second: [{metric: prompt_tokens_total, function: rate, combine: sum}]
+  workload_generated_tokens_total: [{metric: generation_tokens_total}]
+  workload_prompt_tokens_total: [{metric: prompt_tokens_total}]
+  workload_requests_total: [{metric: e2e_request_latency_seconds, function: histogram_count}]
   workload_first_token_seconds: [{metric: time_to_first_token_seconds, function: histogram_mean}]
   workload_request_seconds: [{metric: e2e_request_latency_seconds, function: histogram_mean}]
   workload_first_token_p95_seconds: [{metric: time_to_first_token_seconds, function: histogram_p95}]

@@ -136,10 +136,14 @@ func (r *spendRecorder) record(ctx context.Context, attempt *spendAttempt) error
 		if err != nil {
 			return err
 		}
+		costs, err := r.samples.TokenSamples(ctx, attempt.hour)
+		if err != nil {
+			return err
+		}
 		// The next hour makes up for a missing bill, but not for missing accounts.
 		var bills promql.Matrix
 		bills, billsErr = r.samples.BillSamples(ctx, attempt.hour)
-		attempt.unwritten = append(accounts, bills...)
+		attempt.unwritten = slices.Concat(accounts, costs, bills)
 	}
 	if len(attempt.unwritten) > 0 {
 		if err := r.host.WriteResults(ctx, attempt.unwritten); err != nil {

@@ -62,7 +62,8 @@ func failureCosts(r *reader) *table.Table {
 			gpus := slices.Concat(f.records, f.losses).List("gpu")
 			jobs := f.workloads()
 			row := append(f.timing.cells(), part, f.cluster, f.node, gpus, f.records.List("reason"),
-				f.records.List("source"), jobs.List("team"), jobs.List("workload"), f.id, f.incident)
+				f.records.List("source"), jobs.List("namespace"), jobs.List("team"), jobs.List("workload"), f.id,
+				f.incident)
 			key := strings.Join(row, tally.KeySeparator)
 			rows, workloads = append(rows, key), append(workloads, keys(jobs.Groups("workload"))...)
 			byRow[key], groups[key] = f, f.losses
@@ -73,7 +74,7 @@ func failureCosts(r *reader) *table.Table {
 	if !r.book.SeesSubset() {
 		measures = append(measures, downtimeOf(func(key string) float64 { return byRow[key].downtime / 3600 }))
 	}
-	by := strings.Fields("from to status part cluster node gpu reasons sources team workload id incident")
+	by := strings.Fields("from to status part cluster node gpu reasons sources namespace team workload id incident")
 	t := tableInOrder("Cost of each failure", by, rows, append(measures, lostStateMeasures(r, groups)...))
 	// A failure may have ended a job before the range.
 	names := jobNamesOf(r, tally.Span{Start: spanOfFailures(r.book, failures).Start, End: r.book.End}, workloads)

@@ -24,7 +24,7 @@ const hasID = `failure!=""`
 // lostStates are those in which time can be lost to a failure.
 var lostStates = []string{ledger.Unhealthy, ledger.Unknown, ledger.Blocked, ledger.Unavailable}
 
-var byHolder = []string{"failure", "cluster", "team", "workload"}
+var byHolder = append(slices.Clip(tally.ByWorkload), "failure")
 
 // failureData holds the results of the queries about the failures in a range.
 type failureData struct {
@@ -46,7 +46,7 @@ var failureDataOf = shared(func(r *reader) failureData {
 
 		// Each state comes from the smallest metric that has the labels for it.
 		readLosses := func(metric, by string, matchers ...string) {
-			expr := book.SumOver(metric, time.Hour, strings.Fields("failure cluster model state team "+by), matchers...)
+			expr := book.SumOver(metric, time.Hour, strings.Fields("failure cluster namespace model state team "+by), matchers...)
 			rd.StartTimeline(d.losses, expr, book.Span().EveryHour())
 		}
 		// The table of GPUs needs all unhealthy time, even without an ID.

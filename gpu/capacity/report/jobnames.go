@@ -13,7 +13,7 @@ import (
 
 // The workload of a Slurm job is only a number, which is unique within its cluster. Its run has its name.
 
-var byJob = []string{"cluster", "workload"}
+var byJob = []string{"cluster", "namespace", "workload"}
 
 // jobNames has the amounts with the label job_name, by their keys for byJob.
 type jobNames map[string]tally.Amounts
@@ -26,16 +26,13 @@ func readJobNames(r *reader, of tally.Span, matchers ...string) jobNames {
 	}).Groups(byJob...)
 }
 
-// namesPerQuery limits the length of a matcher.
-const namesPerQuery = 1000
-
 // jobNamesOf is like readJobNames for only some workloads.
 func jobNamesOf(r *reader, of tally.Span, workloads []string) jobNames {
 	names := jobNames{}
 	workloads = slices.DeleteFunc(slices.Compact(slices.Sorted(slices.Values(workloads))), func(w string) bool {
 		return w == ""
 	})
-	for chunk := range slices.Chunk(workloads, namesPerQuery) {
+	for chunk := range slices.Chunk(workloads, tally.NamesPerQuery) {
 		maps.Copy(names, readJobNames(r, of, tally.IsOneOf("workload", chunk)))
 	}
 	return names

@@ -12,6 +12,7 @@ import (
 	"github.com/varvedb/varve/gpu/capacity/table"
 	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/gpu/ledger"
+	"github.com/varvedb/varve/gpu/signal"
 )
 
 // A row is identified by its key: the values of its labels, joined as by Amounts.Groups. The key of the whole fleet is
@@ -38,7 +39,7 @@ var (
 // titles has the titles of labels and states that are not just their capitalized names.
 var titles = map[string]string{
 	"gpu": "GPU", "id": "ID", "uuid": "UUID", "part": "Part of incident", ledger.Idle: "Allocated but idle",
-	billing.CostCenterLabel: "Cost center",
+	billing.CostCenterLabel: "Cost center", signal.ServedModelLabel: "Served model",
 }
 
 func titleOf(name string) string { return cmp.Or(titles[name], strings.ToUpper(name[:1])+name[1:]) }

@@ -29,7 +29,7 @@ type candidates struct {
 	isTruncated     bool // There were too many to read all.
 }
 
-var byCandidate = []string{"cluster", "team", "workload", "model"}
+var byCandidate = append(slices.Clip(tally.ByWorkload), "model")
 
 const (
 	// minOversized is the number of steps at which a workload must have been oversized. Any workload can look oversized at
@@ -53,7 +53,7 @@ func readCandidates(r *reader) candidates {
 	c.isTruncated = r.req.Limit > 0 && len(c.steps) == maxUnranked
 
 	byProfile := append(slices.Clip(byCandidate), "held", "fits")
-	for names := range slices.Chunk(keys(c.steps.Groups("workload")), namesPerQuery) {
+	for names := range slices.Chunk(keys(c.steps.Groups("workload")), tally.NamesPerQuery) {
 		named := tally.IsOneOf("workload", names)
 		c.oversized = append(c.oversized, r.priced(ledger.WorkloadOversizedSeconds, byProfile, named)...)
 		c.busy = append(c.busy, r.total(ledger.WorkloadSeconds, byCandidate, named, tally.InState(ledger.Busy))...)

@@ -2,39 +2,59 @@ package report
 
 import (
 	"slices"
+	"strings"
 
 	"github.com/varvedb/varve/gpu/capacity/table"
 	"github.com/varvedb/varve/gpu/capacity/tally"
-)
-
-// The tokens of workloads, and their time and energy while they counted tokens; see rules/ledger.yml in package gpu.
-const (
-	tokensMetric       = "varve:ledger_tokens"
-	tokenSecondsMetric = "varve:ledger_token_seconds"
-	tokenJoulesMetric  = "varve:ledger_token_joules"
+	"github.com/varvedb/varve/gpu/capacity/tokens"
+	"github.com/varvedb/varve/gpu/signal"
 )
 
 var tokenTables = []*Definition{{ID: "tokens", params: ofDividedList, build: tokenCosts, notes: costNotes}}
 
-// tokenCosts lists what a million tokens take in each workload that counts them.
+// tokenCosts lists what a million tokens take for each served model, and in each other workload that counts them.
 func tokenCosts(r *reader) *table.Table {
-	tokens := r.total(tokensMetric, tally.ByWorkload).Groups(tally.ByWorkload...)
-	joules := r.total(tokenJoulesMetric, tally.ByWorkload).Groups(tally.ByWorkload...)
-	seconds := r.priced(tokenSecondsMetric, append(slices.Clip(tally.ByWorkload), "model")).Groups(tally.ByWorkload...)
-	millions := sumOf("tokens", "Tokens", "million", tokens, 1e6).withQuery(r.book.Total(tokensMetric, tally.ByWorkload) + " / 1e6")
-	perMillion := func(m measure) measure {
-		total := m.value
-		m.value = func(key string) float64 { return total(key) / millions.value(key) }
-		return m
+	accounts, warnings, err := tokens.Read(r.ctx, r.query, r.book)
+	r.check(err, warnings...)
+	byRow := map[string]*tokens.Account{}
+	var workloads []string
+	for _, a := range accounts {
+		labels := []string{a.Cluster, a.Namespace, a.Team, a.ServedModel, a.Workloads.List("workload")}
+		byRow[strings.Join(labels, tally.KeySeparator)] = a
+		workloads = append(workloads, keys(a.Workloads.Groups("workload"))...)
 	}
-	energy := newMeasure("energyPerMillion", "Energy", "Wh", func(key string) float64 { return joules[key].Peak() / 3600 })
-	measures := slices.Concat(
-		[]measure{millions},
-		ifPriced(r, perMillion(costOf("costPerMillion", "Cost", seconds)).withStyle(table.Fine)),
-		[]measure{perMillion(hoursOf("hoursPerMillion", "Time", seconds)), perMillion(energy)},
-	)
-	t := newTable("Cost and energy per million tokens", tally.ByWorkload, keys(tokens), measures, millions)
-	t.Note = "These are the tokens that a workload trained on or generated. Only the time in which it reported its " +
-		"throughput counts, even if that was zero."
-	return withJobNames(r, r.book.Span(), t)
+
+	type account = *tokens.Account
+	of := func(id, title, unit string, value func(account) float64) measure {
+		return newMeasure(id, title, unit, func(key string) float64 { return value(byRow[key]) })
+	}
+	measures := slices.Concat([]measure{
+		of("tokens", "Generated", "million", func(a account) float64 { return a.Generated / 1e6 }),
+		of("promptTokens", "Prompts", "million", func(a account) float64 { return a.Prompt / 1e6 }),
+	}, ifPriced(r,
+		of("costPerMillion", "Per million generated", table.Currency, func(a account) float64 {
+			return a.PerMillion(a.Seconds.Cost())
+		}).withStyle(table.Fine),
+		of("costPerMillionOfAll", "Per million of all", table.Currency, func(a account) float64 {
+			return a.PerMillionOfAll(a.Seconds.Cost())
+		}).withStyle(table.Fine),
+	), []measure{
+		of("uncountedRatio", "Time without counts", table.Ratio, account.Uncounted),
+		of("hoursPerMillion", "Time", unitHours, func(a account) float64 { return a.PerMillion(a.Seconds.Sum() / 3600) }),
+		of("energyPerMillion", "Energy", "Wh", func(a account) float64 { return a.PerMillion(a.Joules / 3600) }),
+	})
+	by := []string{"cluster", "namespace", "team", signal.ServedModelLabel, "workload"}
+	t := newTable("Cost and energy per million tokens", by, keys(byRow), measures, measures[0])
+	t.Note = "A row is a served model with all its pools, or a workload that names no model, such as a trainer. Only " +
+		"the GPU time that had token counts is divided by them, even if they were zero. Time and energy are per million " +
+		"generated or trained tokens."
+
+	names := jobNamesOf(r, r.book.Span(), workloads)
+	return t.With(labelColumns("name")[0], func(row []any) any {
+		var all tally.Amounts
+		for _, w := range byRow[keyOf(t, row, by)].Workloads {
+			all = append(all, names[w.Key(byJob...)]...)
+		}
+		return all.List("job_name")
+	})
 }

@@ -15,11 +15,13 @@ import (
 	"github.com/varvedb/varve/gpu"
 	"github.com/varvedb/varve/gpu/capacity/billing"
 	"github.com/varvedb/varve/gpu/capacity/tally"
+	"github.com/varvedb/varve/gpu/capacity/tokens"
+	"github.com/varvedb/varve/gpu/signal"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// Recorder turns budgets and bills into the samples that the ruler records each hour. A sample equals the report of its
+// Recorder turns budgets, bills and the costs of tokens into the samples that the ruler records each hour. A sample equals the report of its
 // time. All that the recorder remembers is in earlier samples.
 type Recorder struct{ source billing.Source }
 
@@ -138,6 +140,33 @@ func overrunProjection(a Account, hour time.Time, previous float64) float64 {
 		return a.Projected
 	}
 	return 0
+}
+
+// TokenSamples returns the figures that the table of tokens has for each served model in the 24 hours up to an hour.
+func (r *Recorder) TokenSamples(ctx context.Context, hour time.Time) (m promql.Matrix, _ error) {
+	book, err := r.source.Open(ctx)
+	if err != nil {
+		return nil, err
+	}
+	book.End = hour.In(book.Zone)
+	book.Start = book.End.Add(-24 * time.Hour)
+	if err := book.LoadSpan(ctx, r.source.Bucket, tally.Span{Start: book.Start, End: book.Start}); err != nil {
+		return nil, err
+	}
+	accounts, _, err := tokens.Read(ctx, r.source.Query, &book)
+	for _, a := range accounts {
+		add := func(metric, of, unit string, value float64) {
+			if a.ServedModel != "" && !math.IsNaN(value) {
+				ls := labels.FromStrings(model.MetricNameLabel, metric, "cluster", a.Cluster, "namespace", a.Namespace,
+					"team", a.Team, signal.ServedModelLabel, a.ServedModel, "of", of, "unit", unit)
+				m = append(m, sampleAt(ls.WithoutEmpty(), hour, value))
+			}
+		}
+		add(gpu.MetricTokenCost, signal.Generated, book.Currency, a.PerMillion(a.Seconds.Cost()))
+		add(gpu.MetricTokenCost, "all", book.Currency, a.PerMillionOfAll(a.Seconds.Cost()))
+		add(gpu.MetricUncounted, "", "", a.Uncounted())
+	}
+	return m, err
 }
 
 // BillSamples returns the teams' totals of the bills that have no samples yet: those of recent closings, and that of

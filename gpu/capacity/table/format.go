@@ -22,6 +22,8 @@ func (c Column) Format(value any) string {
 		return cmp.Or(cliutil.Printable(text), "-")
 	case c.Style == Plain:
 		return strconv.FormatFloat(money.RoundPrice(v), 'f', -1, 64)
+	case isMoney && c.Style == Fine && math.Abs(v) < 0.1: // An embedding can cost less than a cent.
+		return money.FormatPrice(math.Round(v*1e4) / 1e4)
 	case isMoney:
 		return money.Format(v)
 	case v < 0:

@@ -59,7 +59,7 @@ var (
 )
 
 // ByWorkload has the labels that identify a workload in every table.
-var ByWorkload = []string{"cluster", "team", "workload"}
+var ByWorkload = []string{"cluster", "namespace", "team", "workload"}
 
 // Span returns the range.
 func (s *Scope) Span() Span { return Span{s.Start, s.End} }
@@ -157,6 +157,9 @@ func InState(states ...string) string {
 	}
 	return fmt.Sprintf("state=~%q", strings.Join(states, "|"))
 }
+
+// NamesPerQuery limits the length of a matcher from IsOneOf.
+const NamesPerQuery = 1000
 
 // IsOneOf returns a matcher for some values of a label.
 func IsOneOf(label string, values []string) string {

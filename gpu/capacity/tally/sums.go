@@ -28,6 +28,7 @@ var sums = []struct{ prefix, lacks string }{
 	{ledger.GPUJoules, "pod"},
 	{"varve:ledger_team_", "pod" + ofPlace + ofWorkload},
 	{ledger.StrandedSeconds, ofPlace + ofState},
+	{"varve:ledger_served_", "pod" + ofPlace + ofState},
 	{"varve:usage_workload_", "pod" + ofPlace + ofState},
 	{"varve:usage_team_", "pod" + ofPlace + ofState + ofWorkload},
 	{"varve:run_team_", "pod model run" + ofPlace + ofState + ofWorkload},
