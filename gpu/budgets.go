@@ -25,7 +25,7 @@ const (
 	UsualDaySpend     SpendFigure = "usual_day_spend"
 )
 
-// MetricBill has a single sample for each bill of a team.
+// MetricBill has a single sample for each bill of a team, in a series for each department that it was in.
 const MetricBill = source.ReservedPrefix + "team_bill"
 
 // The figures of each served model in the last 24 hours.

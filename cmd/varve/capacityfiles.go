@@ -2,6 +2,7 @@ package main
 
 import (
 	"fmt"
+	"regexp"
 	"time"
 
 	"github.com/varvedb/varve/gpu/capacity/billing"
@@ -72,4 +73,21 @@ func (s *server) reloadCapacityFiles() error {
 		}
 	}
 	return nil
+}
+
+var lineOfError = regexp.MustCompile(`\blines? \d+( and \d+)?`)
+
+// rejectedCapacityFiles returns a note for each file that has been rejected. Of the error, it has only the line.
+func (s *server) rejectedCapacityFiles() (notes []string) {
+	for _, file := range s.flags.capacityFiles() {
+		if err := s.reloader.Failure(file.name); err != nil {
+			place := ""
+			if line := lineOfError.FindString(err.Error()); line != "" {
+				place = " at " + line
+			}
+			notes = append(notes, fmt.Sprintf("The %s file was rejected%s, so its previous content still applies. The "+
+				"server's log says why, and so does varve config check --%s=FILE.", file.name, place, file.flag()))
+		}
+	}
+	return notes
 }

@@ -59,6 +59,12 @@ func newRouteTable(readOnly bool, bodies *budget.Pool) *routeTable {
 	}
 }
 
+// withDepartments also admits the credentials that are for a department.
+func withDepartments(policy auth.Policy) auth.Policy {
+	policy.Departments = true
+	return policy
+}
+
 // add adds routes whose request bodies are limited and reserved by budget.Pool.BufferBody.
 func (t *routeTable) add(policy auth.Policy, h http.HandlerFunc, patterns ...string) {
 	t.addUnbuffered(policy, t.bodies.BufferBody(h), patterns...)
@@ -100,7 +106,7 @@ func (s *server) addServerRoutes(t *routeTable) {
 	t.addUnbuffered(t.public, serveHealthy, "/-/healthy")
 	t.addUnbuffered(t.public, web.Handler(docs.Files()).ServeHTTP, web.Patterns()...)
 	t.add(t.info, serveVersion, "/version")
-	t.add(t.info, s.serveSession, "/api/v1/status/session")
+	t.add(withDepartments(t.info), s.serveSession, "/api/v1/status/session")
 	t.add(t.info, s.serveHealth, "/api/v1/status/health")
 	t.add(t.metrics, s.metricsHandler().ServeHTTP, "/metrics")
 	t.add(t.adminServer, s.reloader.ServeHTTP, "/-/reload")
@@ -164,9 +170,10 @@ func (s *server) addQueryRoutes(t *routeTable) {
 		Bucket:         s.bucket,
 		Now:            s.flags.now,
 		Reload:         s.reloadCapacityFiles,
+		Rejections:     s.rejectedCapacityFiles,
 	}, capacity.Memory{Pool: s.queries, Limit: int64(s.flags.Query.MaxMemory)})
-	t.add(t.queryOneTenant, reports.ServeHTTP, "/api/v1/capacity", capacity.PricesPath, capacity.RunsPath,
-		capacity.ClosingPath)
+	t.add(withDepartments(t.queryOneTenant), reports.ServeHTTP, "/api/v1/capacity", capacity.RunsPath)
+	t.add(t.queryOneTenant, reports.ServeHTTP, capacity.PricesPath, capacity.ClosingPath)
 	t.add(t.adminTenant, reports.ServeHTTP, capacity.ClosePath, capacity.ReopenPath)
 	t.add(t.readTenant, reports.ServeHTTP, capacity.SuspectsPath) // A ranking of only some nodes would mislead.
 

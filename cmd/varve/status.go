@@ -36,6 +36,7 @@ func (s *server) serveSession(w http.ResponseWriter, r *http.Request) {
 		"credential": p.Name, "tenants": p.Tenants, "matchers": matchers, "defaultTenant": defaultTenant,
 		"version": buildInfo().Version, "querier": s.queryAPI != nil, "cluster": s.cluster != nil,
 		"currency": s.flags.capacity.Currency, "scopes": p.Scopes, "links": s.links,
+		"department":   p.Department,
 		"alertmanager": len(s.flags.Alertmanager.URL) > 0, "acceptsWrites": s.flags.roles.Has(gossip.Distributor),
 	}
 	// The header may come from a gateway, whose users must not learn of each other.

@@ -487,3 +487,35 @@ func TestGrowth(t *testing.T) {
 	s.selector = `{team="b"}`
 	assert.Empty(t, s.rows("growth", "team=a", columns))
 }
+
+func TestTeamThatHasStoppedIsNotProjected(t *testing.T) {
+	s := newBudgetSite(t, "UTC", "- {from: 2026-01-01, price: 1}", `
+teams:
+  - {from: 2026-01-01, team: stopped, department: d}
+  - {from: 2026-01-01, team: steady, department: d}
+departments:
+  - {from: 2026-01-01, department: d, budget: 800, per: month}`)
+	s.hold("01-01", "02-19", always(100), "team=stopped state=busy")
+	s.hold("01-01", "03-10", always(1), "team=steady state=busy")
+	s.run("01-01", "03-10")
+	require.Regexp(t, `\nd,,2026-03,EUR,on track,,800,216,584,744,.*\n.*\nd,stopped,2026-03,EUR,no budget,,,0,,0,`,
+		s.request("/?table=budgets&format=csv", http.StatusOK))
+}
+
+func TestPeriodIsHeldToItsLastBudget(t *testing.T) {
+	s := newBudgetSite(t, "UTC", "- {from: 2026-01-01, price: 1}", `
+teams:
+  - {from: 2026-01-01, team: raised, budget: 500, per: month}
+  - {from: 2026-03-20, team: raised, budget: 900, per: month}
+  - {from: 2026-04-01, team: raised, budget: 1, per: month}
+  - {from: 2026-01-01, team: cut, budget: 900, per: month}
+  - {from: 2026-03-31, team: cut, budget: 500, per: month}
+  - {from: 2026-01-01, team: other, budget: 900, per: month}
+  - {from: 2026-03-20, team: other, budget_gpu_hours: 1, per: year}`)
+	for _, team := range []string{"raised", "cut", "other"} {
+		s.hold("01-01", "03-10", always(1), "state=busy team="+team)
+	}
+	s.run("01-01", "03-10")
+	require.Regexp(t, `,cut,2026-03,EUR,at risk,2026-03-21,500,.*\n,other,2026-03,EUR,on track,,900,.*\n`+
+		`,raised,2026-03,EUR,on track,,900,`, s.request("/?table=budgets&format=csv", http.StatusOK))
+}

@@ -358,3 +358,26 @@ func TestBooleanParametersAreChecked(t *testing.T) {
 		require.Contains(t, c.post(path, http.StatusBadRequest), "must be true or false", path)
 	}
 }
+
+func TestOpenMonthHasOneBillInEveryTimeZone(t *testing.T) {
+	c := newCompanyWithMove(t)
+	c.use(40, 60, "ants", "idle") // Across the end of March.
+	for _, table := range []string{"teams", "months", "departments", "focus"} {
+		for _, period := range []string{"2026-03", "2026-Q2", "last-quarter", "this-year"} {
+			bill := "/?format=csv&range=" + period + "&table=" + table
+			for _, zone := range []string{"Pacific/Auckland", "Asia/Kathmandu", "America/Los_Angeles"} {
+				require.Equal(t, c.post(bill, http.StatusOK), c.post(bill+"&timezone="+zone, http.StatusOK), bill, zone)
+			}
+		}
+	}
+	require.Equal(t, []string{"2026-03|ants|28", "2026-04|ants|28"},
+		c.rows("start=2026-03-20&end=2026-04-10&timezone=Pacific/Auckland&team=ants&table=months", "month team cost"))
+	require.Contains(t, c.post("/?range=2026-03&timezone=UTC", http.StatusOK), "does not begin at midnight in UTC")
+}
+
+func TestTeamOfTheFileWithoutTimeIsNoTypo(t *testing.T) {
+	c := newCompanyWithMove(t)
+	require.Empty(t, c.rows(ofMarch+"teams&team=beas", "team"))
+	c.restriction = []*labels.Matcher{ofTeam("bees")}
+	c.post("/?"+ofMarch+"teams&team=beas", http.StatusBadRequest) // This credential may not learn that it exists.
+}

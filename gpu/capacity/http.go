@@ -16,6 +16,7 @@ import (
 	"github.com/varvedb/varve/gpu/capacity/billing"
 	"github.com/varvedb/varve/gpu/capacity/report"
 	"github.com/varvedb/varve/gpu/capacity/runs"
+	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/fair"
 	"github.com/varvedb/varve/pkg/httpapi"
@@ -109,7 +110,11 @@ func (h *Handler) parse(ctx context.Context, params url.Values) (*request, error
 	if err != nil {
 		return nil, err
 	}
-	return parseRequest(params, book)
+	req, err := parseRequest(params, book)
+	if err != nil {
+		return nil, err
+	}
+	return req, req.confine(auth.FromContext(ctx))
 }
 
 // serveMonth closes or reopens a month, or says whether it can be closed, with the server's own settings.

@@ -23,10 +23,9 @@ func TestPriceFile(t *testing.T) {
 	s.book(0, 72, 1, "team=a user=u workload=w state=busy cluster=east model=H100")
 	s.book(0, 72, 1, "team=b user=u workload=w state=busy cluster=west model=H100")
 	s.book(0, 72, 1, "team=c user=u workload=w state=busy cluster=east model=H100-NVL")
-	// The most specific price wins: by tenant, then cluster, then model. In a file, the model must match exactly, so
-	// H100-NVL costs 1.
+	// The most specific price wins: by tenant, then cluster, then model. H100 is a word of H100-NVL.
 	for name, want := range map[string]map[string]float64{
-		"acme": {"a": 24 * (2 + 2 + 3), "b": 24 * (2 + 10 + 10), "c": 72},
+		"acme": {"a": 24 * (2 + 2 + 3), "b": 24 * (2 + 10 + 10), "c": 24 * (2 + 2 + 3)},
 		"lab":  {"a": 36, "b": 36, "c": 36},
 	} {
 		// The report has another time zone than the prices, which must still change at midnight UTC.
@@ -45,5 +44,23 @@ func TestPriceFile(t *testing.T) {
 		}
 		// This is the query of the column "cost" in the table of teams.
 		require.Equal(t, want, s.vector(report.Tables[0].Columns[1].Query, report.End, "team"))
+	}
+}
+
+func TestModelHasOneRuleInFilesAndFlags(t *testing.T) {
+	s := newStore(t)
+	for team, model := range map[string]string{"a": "NVIDIA-H100-80GB-HBM3", "b": "NVIDIA-H100-PCIe", "c": "NVIDIA-GH100"} {
+		s.book(0, 1, 1, "state=busy team="+team+" model="+model)
+	}
+	inFile, err := billing.ParsePriceFile([]byte(`
+- {from: 2026-01-01, price: 1}
+- {from: 2026-02-01, model: H100, price: 2.5}
+- {from: 2026-01-01, model: h100 pcie, price: 2}`), time.UTC)
+	require.NoError(t, err)
+	inFlags, err := billing.ParsePrices([]string{"1", "H100=2.5", "h100 pcie=2"})
+	require.NoError(t, err)
+	for _, prices := range []billing.Prices{inFile, inFlags} {
+		report := fetchData[Report](t, s.handler(billing.Settings{Prices: prices}, afterHours(2)), "/?table=teams")
+		require.Equal(t, []string{"a | 2.5", "b | 2", "c | 1"}, report.lines("teams", "team cost"))
 	}
 }

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"net/url"
+	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -60,6 +61,9 @@ func parseRange(params url.Values, book *billing.Book) error {
 	}
 	return nil
 }
+
+// namesMonths reports whether a range is a month, a quarter or a year.
+var namesMonths = regexp.MustCompile(`^(\d{4}|this|last)-(\d\d|[Qq]\d|month|quarter|year)$`).MatchString
 
 // parseRelativeRange reads a range such as this-week or last-month.
 func parseRelativeRange(name string, book *billing.Book) error {

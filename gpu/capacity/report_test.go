@@ -61,9 +61,9 @@ func TestParseRequest(t *testing.T) {
 		"price=H100":         "a price must be",
 		"energy_price=NaN":   "a price must be",
 
-		"price=2&price=50":                    "the price 50 would never apply, because 2 precedes it",
-		"price=1&price=a1%3D2&price=A1+X%3D3": "the price A1 X=3 would never apply, because a1=2 precedes it",
-		"range=last-week&start=-1d":           "cannot be combined",
+		"price=2&price=50":                  "the price 50 would never apply, because 2 precedes it",
+		"price=1&price=a1%3D2&price=A1%3D3": "the price A1=3 would never apply, because a1=2 precedes it",
+		"range=last-week&start=-1d":         "cannot be combined",
 	} {
 		values, err := url.ParseQuery(params)
 		require.NoError(t, err)

@@ -16,6 +16,7 @@ import (
 	"github.com/varvedb/varve/gpu/capacity/report"
 	"github.com/varvedb/varve/gpu/capacity/runs"
 	"github.com/varvedb/varve/gpu/capacity/table"
+	"github.com/varvedb/varve/pkg/auth"
 	"github.com/varvedb/varve/pkg/httpapi"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -73,17 +74,25 @@ func (r *request) parseScope(params url.Values) (err error) {
 	book.Cluster, book.Team, book.Department = params.Get("cluster"), params.Get("team"), params.Get("department")
 	book.IsEstimate = params.Has("price")
 	// In another zone, the end of March would be some hours into April, or short of it.
-	if ofBudgets := *book; parseRange(params, &ofBudgets) == nil {
-		r.report.BudgetEnd = ofBudgets.End
+	inZone := *book
+	zoneErr := parseRange(params, &inZone)
+	if zoneErr == nil {
+		r.report.BudgetEnd = inZone.End
 	}
+	location := book.Now.Location()
 	if name := params.Get("timezone"); name != "" {
-		location, err := billing.LoadZone(name)
-		if err != nil {
+		if location, err = billing.LoadZone(name); err != nil {
 			return err
 		}
-		book.Now = book.Now.In(location)
 	}
-	if err := parseRange(params, book); err != nil {
+	book.Now = book.Now.In(location)
+	if namesMonths(params.Get("range")) && !book.IsEstimate { // A bill has one time zone. Only its display changes.
+		book.Month, book.LastMonth, book.AsOf = inZone.Month, inZone.LastMonth, book.Now
+		book.Start, book.End, err = inZone.Start.In(location), inZone.End.In(location), zoneErr
+	} else {
+		err = parseRange(params, book)
+	}
+	if err != nil {
 		return err
 	}
 	if params.Get("table") == report.Purchase {
@@ -190,5 +199,21 @@ func (r *request) parsePrices(params url.Values) (err error) {
 		book.Prices = billing.NewPriceList(prices)
 		return err
 	}
+	return nil
+}
+
+// confine limits the request to the department of a credential, if it has one.
+func (r *request) confine(p *auth.Principal) error {
+	book := &r.report.Book
+	switch {
+	case p.Department == "":
+		return nil
+	case book.Department != "" && book.Department != p.Department:
+		return httpapi.Forbidden.Errorf("credential %q is for the department %q", p.Name, p.Department)
+	case !r.report.Table.Takes("department"):
+		return httpapi.Forbidden.Errorf("credential %q is for a department, and the table %s is not known by department",
+			p.Name, r.report.Table.ID)
+	}
+	book.Confine(p.Department)
 	return nil
 }

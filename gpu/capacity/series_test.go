@@ -255,3 +255,20 @@ func TestSiteThatNeverClosesGetsEachMonthsTotal(t *testing.T) {
 	require.Empty(t, s.alertsAt(inNovember(30, 23), "MonthCanBeClosed"))
 	require.Equal(t, "/a=720.00", s.alertsAt(inNovember(31, 1), "MonthCanBeClosed"))
 }
+
+func TestBillOfATeamThatHasMoved(t *testing.T) {
+	s := newRecordedSite(t, `teams: [{from: 2026-01-01, team: a, department: research},
+  {from: 2026-10-11, team: a, department: products}, {from: 2026-01-01, team: b, department: research}]`,
+		map[string]func(time.Time) float64{"a": steady(1), "b": steady(2)})
+	require.Equal(t, "/a=744.00 research/b=1488.00", s.alertsAt(inNovember(1, 3), "MonthCanBeClosed"))
+
+	query := rules.Query{Expr: "sum by (department) (varve:team_bill)", Steps: rules.At(s.now.UnixMilli())}
+	sums, err := s.db.Query(s.context(), query)
+	require.NoError(t, err)
+	require.Len(t, sums, 2)
+	departments := s.request(http.MethodGet, "/?range=2026-10&table=departments&format=csv").Body.String()
+	for _, sum := range sums {
+		require.Contains(t, departments, fmt.Sprintf("\n%s,%g,", sum.Metric.Get("department"), sum.Floats[0].F))
+	}
+	require.Contains(t, departments, "\nresearch,1728,")
+}

@@ -48,9 +48,17 @@ groups:
             {{ printf "%.2f" $value }} {{ $labels.unit }} in 24 hours, which is more than twice its usual day.
           action: Check that the workloads that cost most are meant to run.
 
-      # A bill has a single sample, so its alert fires once, for the length of the range.
+      # A bill has a single sample, so its alert fires once, for the length of the range. A team that has moved has a
+      # series for each department, and gets one alert with their sum.
       - alert: MonthCanBeClosed
-        expr: last_over_time(varve:team_bill{statement=""}[5h])
+        expr: |
+          (
+            last_over_time(varve:team_bill{statement=""}[5h])
+            and ignoring (department, cost_center)
+              count without (department, cost_center) (last_over_time(varve:team_bill{statement=""}[5h])) == 1
+          )
+          or ignoring (department, cost_center)
+            sum without (department, cost_center) (last_over_time(varve:team_bill{statement=""}[5h]))
         labels: {severity: info}
         annotations:
           summary: >-
@@ -58,7 +66,14 @@ groups:
             {{ $labels.period }}, which can now be closed.
           action: Check the bill, and tell the fleet's operator of any mistake before the month is closed.
       - alert: MonthClosed
-        expr: last_over_time(varve:team_bill{statement!=""}[5h])
+        expr: |
+          (
+            last_over_time(varve:team_bill{statement!=""}[5h])
+            and ignoring (department, cost_center)
+              count without (department, cost_center) (last_over_time(varve:team_bill{statement!=""}[5h])) == 1
+          )
+          or ignoring (department, cost_center)
+            sum without (department, cost_center) (last_over_time(varve:team_bill{statement!=""}[5h]))
         labels: {severity: info}
         annotations:
           summary: >-

@@ -126,8 +126,13 @@ func (v Verdict) isVisibleTo(restriction rules.Selector) bool {
 	})
 }
 
-// TimeRange returns the range that the verdict is about.
+// TimeRange returns the range of the steps that the verdict is about. A step books the time that ends with it, so a
+// failure covers the steps after Start up to End, as a report on that period does. What a verdict of no failure dismisses
+// is dated by its first step, so that covers the steps from Start on.
 func (v Verdict) TimeRange() block.TimeRange {
+	if v.Kind == Failure {
+		return block.Inclusive(v.Start.UnixMilli()+1, v.End.UnixMilli())
+	}
 	return block.TimeRange{From: v.Start.UnixMilli(), To: v.End.UnixMilli()}
 }
 
@@ -198,7 +203,7 @@ func (l Log) ForModel() (list []failure.Verdict) {
 	for _, v := range l.inForce() {
 		list = append(list, failure.Verdict{
 			Cluster: v.Cluster, Node: v.Node, Namespace: v.Namespace, Workload: v.Workload,
-			From: v.Start.UnixMilli(), To: v.End.UnixMilli(), IsFailure: v.Kind == Failure, Reason: v.Reason,
+			From: v.TimeRange().From, To: v.TimeRange().To, IsFailure: v.Kind == Failure, Reason: v.Reason,
 		})
 	}
 	return list

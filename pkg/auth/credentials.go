@@ -27,11 +27,12 @@ import (
 
 // Credential is an entry of the credentials file, which is a YAML list. See docs/guides/security.md for the fields.
 type Credential struct {
-	Name     string   `yaml:"name"`
-	Tenants  []string `yaml:"tenants,flow"`
-	Scopes   []Scope  `yaml:"scopes,flow"`
-	Matchers string   `yaml:"matchers,omitempty"`
-	Expires  Expiry   `yaml:"expires,omitempty"`
+	Name       string   `yaml:"name"`
+	Tenants    []string `yaml:"tenants,flow"`
+	Scopes     []Scope  `yaml:"scopes,flow"`
+	Matchers   string   `yaml:"matchers,omitempty"`
+	Department string   `yaml:"department,omitempty"`
+	Expires    Expiry   `yaml:"expires,omitempty"`
 
 	// Exactly one of these identifies the client. They are written last, so that an entry that is cut short is invalid
 	// instead of losing its restrictions.
@@ -121,6 +122,9 @@ func (c *Credential) grant() (_ *grant, err error) {
 	if slices.Contains(c.Scopes, Metrics) && !g.HasTenant(AnyTenant) {
 		return nil, fmt.Errorf("the metrics scope reveals all tenants, so tenants must be [%q]", AnyTenant)
 	}
+	if c.Department != "" {
+		return g, g.confine(c)
+	}
 	if c.Matchers == "" {
 		return g, nil
 	}
@@ -139,6 +143,22 @@ func (c *Credential) grant() (_ *grant, err error) {
 		return nil, errors.New("a credential with matchers can have only the read scope")
 	}
 	return g, nil
+}
+
+// confine limits g to the reports of the credential's department.
+func (g *grant) confine(c *Credential) (err error) {
+	if g.Department, err = input.Name(c.Department); err != nil {
+		return fmt.Errorf("department: %w", err)
+	}
+	switch {
+	case g.Department == "" || strings.EqualFold(g.Department, "none"):
+		return errors.New("department must name a department of the organization file")
+	case c.Matchers != "":
+		return errors.New("a credential cannot have both a department and matchers")
+	case slices.ContainsFunc(c.Scopes, func(s Scope) bool { return s != Read }):
+		return errors.New("a credential with a department can have only the read scope")
+	}
+	return nil
 }
 
 func validateScopes(scopes []Scope) error {

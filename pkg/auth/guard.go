@@ -30,6 +30,8 @@ type Policy struct {
 	// Matchers is set if the route enforces Principal.Matchers, or reveals nothing about series. Other routes deny
 	// principals with matchers.
 	Matchers bool
+	// Departments is set if the route enforces Principal.Department. Other routes deny principals that have one.
+	Departments bool
 	// Instead tells a principal that is denied for its matchers what to use, such as "query up".
 	Instead string
 	// Operator requires AnyTenant even of a route that concerns one tenant.
@@ -176,6 +178,9 @@ func (g *Guard) check(policy Policy, r *http.Request) (p *Principal, tenants []s
 
 	hasScope := p.HasScope(policy.Scope)
 	switch {
+	case p.Department != "" && !policy.Departments:
+		err = httpapi.Forbidden.Errorf("credential %q is for a department, so it can read only capacity reports and runs",
+			p.Name)
 	// This case skips the check of matchers, but Load allows those only on credentials with just the read scope.
 	case policy.AdmitsServerAdmins && p.IsServerAdmin():
 		if r.Header.Get(tenant.Header) != "" {

@@ -44,6 +44,8 @@ type Principal struct {
 	// Matchers restrict reads to the series that match all of them.
 	// INVARIANT: If there are any, Read is the only scope.
 	Matchers []*labels.Matcher
+	// Department, if set, confines the client to the routes with Policy.Departments. It then has no matchers.
+	Department string
 }
 
 func (p *Principal) checkScopes() {

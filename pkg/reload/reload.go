@@ -42,7 +42,7 @@ type watchedFile struct {
 	apply      func(content []byte) error
 	polled     fileState // At the last poll.
 	loaded     fileState // At the last attempt to apply the file, whether or not it succeeded.
-	failed     bool      // The last attempt failed.
+	err        error     // Of the last attempt.
 	retryIn    int       // The number of polls until the next attempt, or 0 for none.
 	appliedAt  time.Time
 }
@@ -104,7 +104,7 @@ func (r *Reloader) load(f *watchedFile, state fileState) error {
 	f.polled = state
 	f.loaded = state
 	err := f.applyState(state)
-	f.failed = err != nil
+	f.err = err
 	f.retryIn = 0
 	if errors.Is(err, ErrTryAgain) {
 		f.retryIn = RetryPolls
@@ -159,13 +159,25 @@ func (r *Reloader) ReloadFile(name string) error {
 	return nil
 }
 
+// Failure returns the error of the last attempt to apply the file of that name, if any.
+func (r *Reloader) Failure(name string) error {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, f := range r.files {
+		if f.name == name {
+			return f.err
+		}
+	}
+	return nil
+}
+
 // Status reports whether the last reload of every file succeeded, and when a file was last applied.
 func (r *Reloader) Status() (ok bool, last time.Time) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	ok = true
 	for _, f := range r.files {
-		if f.failed {
+		if f.err != nil {
 			ok = false
 		}
 		if f.appliedAt.After(last) {

@@ -10,12 +10,13 @@ import (
 )
 
 type tokenCreateCmd struct {
-	File      string        `required:"" type:"path" placeholder:"FILE" help:"Credentials file to append to. It is created if necessary."`
-	Name      string        `required:"" placeholder:"NAME" help:"Name of the credential in the audit log, and its user name for basic authentication. Several tokens may share a name."`
-	Tenant    []string      `required:"" placeholder:"NAME" help:"Tenants that the token may access, or * for all."`
-	Scope     []auth.Scope  `required:"" placeholder:"SCOPE" help:"What the token may do: any of read, write, rules, silence, admin and metrics."`
-	Matchers  *string       `placeholder:"SELECTOR" help:"Series selector, such as '{namespace=\"team-a\"}', that restricts what a token with only the read scope can see."`
-	ExpiresIn time.Duration `placeholder:"DURATION" help:"Lifetime of the token, such as 90d. By default, it does not expire."`
+	File       string        `required:"" type:"path" placeholder:"FILE" help:"Credentials file to append to. It is created if necessary."`
+	Name       string        `required:"" placeholder:"NAME" help:"Name of the credential in the audit log, and its user name for basic authentication. Several tokens may share a name."`
+	Tenant     []string      `required:"" placeholder:"NAME" help:"Tenants that the token may access, or * for all."`
+	Scope      []auth.Scope  `required:"" placeholder:"SCOPE" help:"What the token may do: any of read, write, rules, silence, admin and metrics."`
+	Matchers   *string       `placeholder:"SELECTOR" help:"Series selector, such as '{namespace=\"team-a\"}', that restricts what a token with only the read scope can see."`
+	Department *string       `placeholder:"NAME" help:"Department of the organization file. The token then gives only that department's reports and jobs, and can have only the read scope."`
+	ExpiresIn  time.Duration `placeholder:"DURATION" help:"Lifetime of the token, such as 90d. By default, it does not expire."`
 }
 
 func (*tokenCreateCmd) Help() string {
@@ -34,6 +35,12 @@ func (c *tokenCreateCmd) Run(e cli.Env) error {
 		credential.Matchers = *c.Matchers
 		if *c.Matchers == "" { // Probably an unset shell variable.
 			return errors.New("--matchers is empty")
+		}
+	}
+	if c.Department != nil {
+		credential.Department = *c.Department
+		if *c.Department == "" {
+			return errors.New("--department is empty")
 		}
 	}
 	if c.ExpiresIn < 0 {

@@ -18,7 +18,7 @@ type Totals struct {
 	Month    string
 	Number   int // Of the statement, or 0 for a draft.
 	Currency string
-	ByPayer  map[Payer]float64 // A team that has moved is listed where it belonged on the last day.
+	ByPayer  map[Payer]float64 // A team that has moved has a part for each of its placements.
 }
 
 // Draft returns the totals of the statement that Close would store without force, or nil if Close would refuse.
@@ -113,15 +113,12 @@ func (bk *Book) ClosedSince(ctx context.Context, bkt objstore.Bucket, since time
 }
 
 func (bk *Book) totalsOf(s *statement) Totals {
-	var all Charge
+	var all []*Charge
 	reader := bk.newLineReader(nil)
 	for _, day := range slices.Concat(s.Days, s.Corrections) {
-		all.Seconds = append(all.Seconds, reader.visible(day.Lines)...)
+		all = append(all, bk.chargeOf(day, s.Currency, reader))
 	}
-	if len(s.Days) > 0 {
-		all.placements = bk.chargeOf(s.Days[len(s.Days)-1], s.Currency, reader).placements
-	}
-	byPayer := debtsOf([]*Charge{&all}).OfTeams().costs()
+	byPayer := debtsOf(all).OfTeams().costs()
 	for payer, cost := range byPayer {
 		byPayer[payer] = money.Round(cost) // Floating point does not add up cents exactly.
 	}

@@ -11,11 +11,13 @@ import (
 	"slices"
 	"time"
 
+	"github.com/prometheus/prometheus/model/labels"
 	"github.com/thanos-io/objstore"
 
 	"github.com/varvedb/varve/gpu/capacity/org"
 	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/tenant"
 )
 
 // Book holds the prices and the statements that apply to a part of the ledger. Source.Open returns one for a request.
@@ -34,9 +36,37 @@ type Book struct {
 	Organization *org.Chart
 	// Zone is the server's time zone, which is that of bills and budgets.
 	Zone *time.Location
+	// IsConfined says that the credential is for Department, and may learn nothing about the others.
+	IsConfined bool
+	// Rejections say which files of the settings have been rejected since they were last applied.
+	Rejections []string
 
 	statements []*statement // Oldest first; see journal.load.
-	ofFile     *placementCache
+	// unpriced takes their place in an estimate for a department, which needs only their placements.
+	unpriced []*statement
+	ofFile   *placementCache
+}
+
+// BillingZone returns the time zone in which months begin. An estimate is no bill, so it has that of the request.
+func (bk *Book) BillingZone() *time.Location {
+	if bk.IsEstimate {
+		return bk.Now.Location()
+	}
+	return bk.Zone
+}
+
+// CheckNames is like that of the scope, but knows the teams of the organization file, which may never have had a GPU.
+func (bk *Book) CheckNames(ctx context.Context, query rules.QueryFunc) error {
+	if bk.IsConfined { // The error would name the teams of other departments.
+		return nil
+	}
+	scope := bk.Scope
+	_, isListed := bk.placementsAt(bk.Now)[bk.Team]
+	mayKnow := rules.Selector(tenant.RestrictionFromContext(ctx).Matchers).Matches(labels.FromStrings("team", bk.Team))
+	if isListed && mayKnow {
+		scope.Team = ""
+	}
+	return scope.CheckNames(ctx, query)
 }
 
 // SetPeriod sets the range to the day, week, month, quarter or year of t, up to the present. Load gives a month or a
@@ -45,7 +75,7 @@ func (bk *Book) SetPeriod(t time.Time, period string) {
 	span := tally.PeriodOf(t, period)
 	bk.Start, bk.End = span.Start, span.End
 	if span.Has(bk.Now) {
-		bk.End = tally.HourEnd(bk.Now)
+		bk.End = tally.HourEnd(bk.Now.In(t.Location()))
 	}
 	if period == "month" || period == "quarter" {
 		bk.Month = span.Start.Format(MonthFormat)
@@ -69,11 +99,12 @@ func (bk *Book) Load(ctx context.Context, bkt objstore.Bucket) error {
 
 // LoadSpan reads the statements that have the prices of a span, which may be wider than the range.
 func (bk *Book) LoadSpan(ctx context.Context, bkt objstore.Bucket, of tally.Span) (err error) {
-	if bk.IsEstimate {
-		return nil
-	}
 	j := journal{bucket: bkt, tenant: bk.Tenant}
-	bk.statements, err = j.load(ctx, of)
+	if !bk.IsEstimate {
+		bk.statements, err = j.load(ctx, of)
+	} else if bk.Department != "" {
+		bk.unpriced, err = j.load(ctx, of)
+	}
 	return err
 }
 

@@ -105,16 +105,18 @@ func (bk *Book) readOwed(
 
 	// Split the range so that each part has one set of prices and placements and one month, and is either wholly billed
 	// or not at all.
-	bounds := slices.Concat(bk.PriceChanges(), bk.placementChanges(daily), bk.Span().Starts("month"))
+	zone := bk.BillingZone()
+	all := tally.Span{Start: bk.Start.In(zone), End: bk.End.In(zone)}
+	bounds := slices.Concat(bk.PriceChanges(), bk.placementChanges(daily), all.Starts("month"))
 	if daily {
-		bounds = append(bounds, bk.Span().Starts("day")...)
+		bounds = append(bounds, all.Starts("day")...)
 	}
 	for _, day := range billed {
 		bounds = append(bounds, day.Start, day.End)
 	}
 
 	isBilled := func(s tally.Span) bool { return slices.ContainsFunc(billed, s.Overlaps) }
-	unbilled := slices.DeleteFunc(bk.Span().Split(bounds), isBilled)
+	unbilled := slices.DeleteFunc(all.Split(bounds), isBilled)
 	seconds := tally.Timeline{}
 	rd := tally.NewReader(ctx, query)
 	rd.StartSpans(seconds, unbilled, func(d time.Duration) string {
@@ -137,9 +139,10 @@ func (bk *Book) readOwed(
 	return d, nil
 }
 
-// billOf returns the month in which the ledger's entries at t are billed. A closed month keeps its bounds in any time
-// zone, and its neighbors adapt. If March was closed in UTC, then 00:30 on March 1 in Berlin is billed in February.
+// billOf returns the month in which the ledger's entries at t are billed. A closed month keeps its bounds if the server's
+// zone changes, and its neighbors adapt. If March was closed in UTC, 00:30 on March 1 in Berlin is billed in February.
 func (bk *Book) billOf(t time.Time) bill {
+	t = t.In(bk.BillingZone())
 	b := bill{Month: t.Format(MonthFormat), Period: tally.MonthOf(t)}
 	for _, s := range bk.statements {
 		next, period := s.openMonth(t.Location())
@@ -159,7 +162,7 @@ func (bk *Book) billOf(t time.Time) bill {
 
 // openBill returns the month after the last statement, which must exist.
 func (bk *Book) openBill() bill {
-	month, period := bk.lastStatement().openMonth(bk.Start.Location())
+	month, period := bk.lastStatement().openMonth(bk.BillingZone())
 	return bill{Month: month, Period: period}
 }
 
@@ -293,13 +296,13 @@ func (bk *Book) MonthStatus(charges *Charges) map[string]string {
 
 func (bk *Book) hidesStatements() bool { return bk.PerGPU && len(bk.statements) > 0 }
 
-// DescribeEstimate returns a note if the request has its own prices.
-func (bk *Book) DescribeEstimate() []string {
+// DescribeSettings returns a note if the request has its own prices, and one for each file that has been rejected.
+func (bk *Book) DescribeSettings() []string {
 	if !bk.IsEstimate {
-		return nil
+		return bk.Rejections
 	}
-	return []string{"This is an estimate, not a bill. It uses trial prices, and ignores the server's prices, closed " +
-		"months and billing corrections."}
+	return append([]string{"This is an estimate, not a bill. It uses trial prices, and ignores the server's prices, " +
+		"closed months and billing corrections."}, bk.Rejections...)
 }
 
 // StatementNotes says how closed months affect the charges.

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"time"
 
 	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/pkg/series"
@@ -21,43 +22,80 @@ func (bk *Book) Covers(p Payer) bool {
 	return bk.Department == "" || (p.Team != "" && bk.Department == cmp.Or(p.Department, NoDepartment))
 }
 
-// Parts returns the scopes that together have the book's time in a span, in order. The statements of the span must have
-// been loaded.
+// Confine limits the book to the department of a credential.
+func (bk *Book) Confine(department string) {
+	bk.Department, bk.IsConfined, bk.Restriction = department, true, fmt.Sprintf("the department %q", department)
+}
+
+// Parts returns the scopes that together have the book's time in a span. Each has the teams that belong to the
+// department for the same unbroken time. The statements of the span must have been loaded.
 func (bk *Book) Parts(of tally.Span) (parts []tally.Scope) {
-	part := bk.Scope
-	if bk.Department == "" {
-		part.Start, part.End = of.Start, of.End
-		return []tally.Scope{part}
+	add := func(s tally.Span, teams string) {
+		part := bk.Scope
+		part.Start, part.End, part.Teams = s.Start, s.End, teams
+		parts = append(parts, part)
 	}
-	for _, s := range of.Split(bk.possibleMoves()) {
-		part.Start, part.End, part.Teams = s.Start, s.End, bk.teamMatchers(bk.placementsDuring(s))
-		last := len(parts) - 1
-		if continues := last >= 0 && parts[last].Teams == part.Teams && parts[last].End.Equal(s.Start); continues {
-			parts[last].End = s.End
-		} else if part.Teams != "" {
-			parts = append(parts, part)
+	if bk.Department == "" {
+		add(of, "")
+		return parts
+	}
+
+	stays := bk.stays(of)
+	listed := slices.Sorted(maps.Keys(stays))
+	var spans []tally.Span
+	teams := map[[2]int64][]string{}
+	keyOf := func(s tally.Span) [2]int64 { return [2]int64{s.Start.Unix(), s.End.Unix()} }
+	for _, team := range listed {
+		for _, s := range stays[team] {
+			if teams[keyOf(s)] == nil {
+				spans = append(spans, s)
+			}
+			teams[keyOf(s)] = append(teams[keyOf(s)], team)
 		}
+	}
+	for _, s := range spans {
+		add(s, tally.IsOneOf("team", teams[keyOf(s)]))
+	}
+	if bk.Department == NoDepartment { // It also has the teams that no file has listed.
+		add(of, fmt.Sprintf(`team!="", team!~%q`, series.AnyOf(listed)))
 	}
 	return parts
 }
 
-// teamMatchers selects the teams of the book's department. It returns "" if there are none.
-func (bk *Book) teamMatchers(all placements) string {
-	var members, others []string
-	for _, team := range slices.Sorted(maps.Keys(all)) {
-		if bk.Covers(all.payer(team)) {
-			members = append(members, team)
-		} else {
-			others = append(others, team)
+// stays returns, for each team that is listed at any time in a span, the unbroken times in which the book covers it.
+func (bk *Book) stays(of tally.Span) map[string][]tally.Span {
+	pieces := of.Split(bk.possibleMoves())
+	all := make([]placements, len(pieces))
+	stays := map[string][]tally.Span{}
+	for i, s := range pieces {
+		all[i] = bk.placementsDuring(s)
+		for team := range all[i] {
+			stays[team] = nil
 		}
 	}
-	switch {
-	case bk.Department == NoDepartment: // It also has the teams that the file lacks.
-		return fmt.Sprintf(`team!="", team!~%q`, series.AnyOf(others))
-	case len(members) > 0:
-		return tally.IsOneOf("team", members)
+	for team, spans := range stays {
+		for i, s := range pieces {
+			switch last := len(spans) - 1; {
+			case !bk.Covers(all[i].payer(team)):
+			case last >= 0 && spans[last].End.Equal(s.Start):
+				spans[last].End = s.End
+			default:
+				spans = append(spans, s)
+			}
+		}
+		stays[team] = spans
 	}
-	return ""
+	return stays
+}
+
+// FirstCovered returns the first time in a span at which the book covers a team.
+func (bk *Book) FirstCovered(team string, in tally.Span) time.Time {
+	for _, s := range in.Split(bk.possibleMoves()) {
+		if bk.Covers(bk.placementsDuring(s).payer(team)) {
+			return s.Start
+		}
+	}
+	return in.End
 }
 
 // keepDepartment drops all time that the book does not cover, except from d.Undivided. The debts keep their cents of
@@ -103,7 +141,7 @@ func (bk *Book) CheckDepartment() error {
 	for _, s := range bk.Span().Split(bk.Organization.Changes()) {
 		maps.Copy(known, bk.DepartmentsAt(s.Start))
 	}
-	for _, s := range bk.statements {
+	for _, s := range bk.placing() {
 		for _, day := range slices.Concat(s.Days, s.Corrections) { // The range may bill their corrections.
 			for _, p := range day.Placements {
 				known[p.Department] = nil

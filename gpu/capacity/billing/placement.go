@@ -32,18 +32,26 @@ type placement struct {
 // placements has all teams of an organization file at some time, by name. It is nil if there is no such file.
 type placements map[string]placement
 
+// placing returns the statements whose placements apply.
+func (bk *Book) placing() []*statement {
+	if bk.IsEstimate {
+		return bk.unpriced
+	}
+	return bk.statements
+}
+
 // IsOrganized reports whether any team can have a department or a cost center.
 func (bk *Book) IsOrganized() bool {
 	isPlaced := func(day billedDay) bool { return day.Placements != nil }
 	hasPlacements := func(s *statement) bool {
 		return slices.ContainsFunc(slices.Concat(s.Days, s.Corrections), isPlaced)
 	}
-	return bk.Organization != nil || slices.ContainsFunc(bk.statements, hasPlacements)
+	return bk.Organization != nil || slices.ContainsFunc(bk.placing(), hasPlacements)
 }
 
 // placementsAt prefers the placements with which a day was closed to those of the file.
 func (bk *Book) placementsAt(t time.Time) placements {
-	for _, s := range bk.statements {
+	for _, s := range bk.placing() {
 		for _, day := range s.Days {
 			if day.Placements != nil && day.Has(t) {
 				return day.Placements
@@ -113,7 +121,7 @@ func (bk *Book) placementsDuring(s tally.Span) placements {
 // possibleMoves returns the times at which a team's placement may change.
 func (bk *Book) possibleMoves() []time.Time {
 	times := bk.Organization.Changes()
-	for _, s := range bk.statements {
+	for _, s := range bk.placing() {
 		times = append(times, s.Start)
 		for _, day := range s.Days {
 			times = append(times, day.End)

@@ -21,7 +21,8 @@ type Price struct {
 	Tenant  string    `json:"tenant,omitempty"`
 	Cluster string    `json:"cluster,omitempty"`
 	Model   string    `json:"model,omitempty"`
-	// Abbreviated says that Model is only some consecutive words of the name, in any case.
+	// Abbreviated says that Model may be only some consecutive words of the name, in any case. Only the prices in some
+	// statements lack it.
 	Abbreviated bool    `json:"abbreviated,omitempty"`
 	PerHour     float64 `json:"per_hour"`
 }
@@ -79,13 +80,16 @@ func (e priceEntry) parse(location *time.Location) (p Price, err error) {
 	p.Cluster, errs[1] = input.Name(e.Cluster)
 	p.Model, errs[2] = input.Name(e.Model)
 	p.PerHour, errs[3] = ParsePrice(e.Price)
+	p.Abbreviated = p.Model != ""
 	return p, errors.Join(errs[:]...)
 }
 
-// byPrecedence puts the more specific price first: by tenant, then cluster, then model. Among equals, the newest wins.
+// byPrecedence puts the more specific price first: by tenant, then cluster, then the number of words in the model.
+// Among equals, the newest wins.
 func byPrecedence(a, b Price) int {
+	words := func(p Price) int { return len(strings.Fields(tally.Words(p.Model))) }
 	return cmp.Or(setFirst(a.Tenant, b.Tenant), setFirst(a.Cluster, b.Cluster), setFirst(a.Model, b.Model),
-		b.From.Compare(a.From))
+		cmp.Compare(words(b), words(a)), b.From.Compare(a.From))
 }
 
 // setFirst orders a field that is set before an empty one.
@@ -101,7 +105,7 @@ func setFirst(a, b string) int {
 
 const maxPrices = 32
 
-// ParsePrices reads prices for all time, each as PRICE or MODEL=PRICE with an abbreviated model.
+// ParsePrices reads prices for all time, each as PRICE or MODEL=PRICE.
 func ParsePrices(texts []string) (prices Prices, _ error) {
 	if len(texts) > maxPrices {
 		return nil, fmt.Errorf("at most %d prices are allowed", maxPrices)
@@ -122,7 +126,7 @@ func ParsePrices(texts []string) (prices Prices, _ error) {
 
 	text := func(p Price) string { return strings.TrimPrefix(fmt.Sprintf("%s=%g", p.Model, p.PerHour), "=") }
 	for i, p := range prices {
-		// A price covers its own model, so k is at most i. For example, H100=2 hides a later "H100 PCIe=3".
+		// A price covers its own model, so k is at most i. For example, H100=2 hides a later h100=3.
 		if k := slices.IndexFunc(prices, func(o Price) bool { return o.covers(Product{model: p.Model}) }); k < i {
 			return nil, fmt.Errorf("the price %s would never apply, because %s precedes it", text(p), text(prices[k]))
 		}

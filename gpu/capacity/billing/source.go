@@ -52,14 +52,17 @@ func LoadZone(name string) (*time.Location, error) {
 	return location, nil
 }
 
-// Source has what reports and the series of spend are made from. All fields but Omissions are required.
+// Source has what reports and the series of spend are made from.
+// All fields but Rejections and Omissions are required.
 type Source struct {
 	// Settings returns the current settings.
 	Settings func() *Settings
 	// Reload brings the settings up to date, or says why they are not. Clients see the error, so it must not quote a
 	// file, which may have other tenants' entries.
 	Reload func() error
-	Query  rules.QueryFunc
+	// Rejections returns a note for each file whose current content is not in the settings. It must not quote one either.
+	Rejections func() []string
+	Query      rules.QueryFunc
 	// EvaluationGaps returns the time ranges in which a tenant's ledger has yet to be recomputed.
 	EvaluationGaps func(ctx context.Context, tenant string) ([]block.TimeRange, error)
 	// Omissions returns those in which it has been left as it is.
@@ -82,6 +85,9 @@ func (src *Source) Open(ctx context.Context) (Book, error) {
 		Scope:  tally.Scope{Now: now, AsOf: now, Tenant: name, Restriction: tenant.RestrictionFromContext(ctx).Selector},
 		Prices: NewPriceList(s.Prices.OfTenant(name)), Currency: s.Currency, EnergyPrice: s.EnergyPrice,
 		Operator: s.Operator, Organization: s.Organization.OfTenant(name), Zone: zone, ofFile: &placementCache{},
+	}
+	if src.Rejections != nil {
+		bk.Rejections = src.Rejections()
 	}
 	// If the gaps are unknown, reports still work but are provisional throughout, and closing a month needs force.
 	bk.EvaluationGaps, err = src.EvaluationGaps(ctx, name)

@@ -9,7 +9,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/varvedb/varve/gpu/capacity/billing"
 	"github.com/varvedb/varve/gpu/capacity/money"
 	"github.com/varvedb/varve/gpu/capacity/spending"
 	"github.com/varvedb/varve/gpu/capacity/table"
@@ -99,13 +98,9 @@ var overviewOf = shared(func(r *reader) *spending.Overview {
 	return overview
 })
 
-// accountsOf returns the accounts of the request's department, with the most urgent of each kind first.
+// accountsOf returns the most urgent accounts of each kind first.
 func accountsOf(r *reader) []spending.Account {
-	overview := overviewOf(r)
-	all := slices.Concat(byUrgency(overview.Departments), byUrgency(overview.Teams))
-	return slices.DeleteFunc(all, func(a spending.Account) bool {
-		return r.book.Department != "" && r.book.Department != cmp.Or(a.Department, billing.NoDepartment)
-	})
+	return slices.Concat(byUrgency(overviewOf(r).Departments), byUrgency(overviewOf(r).Teams))
 }
 
 func budgets(r *reader) *table.Table {

@@ -8,6 +8,7 @@ import (
 	"github.com/varvedb/varve/gpu/capacity/billing"
 	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/gpu/ledger"
+	"github.com/varvedb/varve/pkg/cliutil"
 )
 
 const (
@@ -20,11 +21,17 @@ const (
 // rangeNotes apply to every figure of the range: whose time the report has, and which hours the ledger lacks.
 func rangeNotes(r *reader) (notes []string) {
 	book := r.book
-	if book.Restriction != "" {
+	if book.Restriction != "" && !book.IsConfined {
 		notes = append(notes, fmt.Sprintf("This credential is restricted to %s. The figures cover only those series, and "+
 			"the others are blank. There is no ranking or forecast.", book.Restriction))
-	} else if book.Department != "" {
-		notes = append(notes, fmt.Sprintf("The figures are limited to %s.", describeDepartment(book.Department)))
+	}
+	if book.Department != "" {
+		notes = append(notes, fmt.Sprintf("The figures are limited to %s. A team that has moved has only its days there.",
+			describeDepartment(book.Department)))
+	}
+	if book.Month != "" && !tally.PeriodStart(book.Start, "day").Equal(book.Start) {
+		notes = append(notes, fmt.Sprintf("A month has the same bill in every time zone, so it does not begin at midnight "+
+			"in %s.", book.Start.Location()))
 	}
 	return slices.Concat(notes, coverageNotes(r), tally.DescribeOmissions(book.Omissions, book.Span()))
 }
@@ -68,6 +75,9 @@ var costNotes = shared(func(r *reader) []string {
 	notes := rangeNotes(r)
 	if hidden := book.DescribeUnchecked("GPU-hours and costs", ledger.TeamSeconds); hidden != nil {
 		return append(notes, hidden...)
+	}
+	if hasLedger := book.Restriction != "" || recordedHours(r) > 0; len(used) == 0 && book.Team != "" && hasLedger {
+		return append(notes, fmt.Sprintf("The team %s has no GPU time in this time range.", cliutil.Printable(book.Team)))
 	}
 	if len(used) == 0 { // One sentence then says more than the hours that are missing.
 		notes = slices.DeleteFunc(notes, func(note string) bool { return slices.Contains(coverageNotes(r), note) })

@@ -252,6 +252,9 @@ func quotaNotes(r *reader) []string {
 	if len(quotasOf(r).teams) > 0 || r.req.Table == nil {
 		return notes
 	}
+	if r.book.Cluster != "" {
+		return append(notes, "This cluster has no quotas of Kueue, and those of the organization file cover all clusters.")
+	}
 	return append(notes, "No team of this report has a quota in the hours that the ledger has recorded. Quotas come from "+
 		"Kueue or the organization file. See docs/guides/budgets.md.")
 }

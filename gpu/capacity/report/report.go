@@ -116,7 +116,7 @@ func Build(ctx context.Context, source billing.Source, req Request) (*Report, er
 		}
 	}
 	report.Prices = r.prices
-	for _, note := range slices.Concat(book.DescribeEstimate(), slices.Concat(notes...), r.sortedWarnings()) {
+	for _, note := range slices.Concat(book.DescribeSettings(), slices.Concat(notes...), r.sortedWarnings()) {
 		if !slices.Contains(report.Notes, note) {
 			report.Notes = append(report.Notes, note)
 		}

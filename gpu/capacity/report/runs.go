@@ -14,7 +14,7 @@ import (
 const Runs = "runs"
 
 var runTables = []*Definition{{
-	ID: Runs, params: append(slices.Clip(ofList), "user", "state", "namespace", "workload", "run"),
+	ID: Runs, params: append(slices.Clip(ofDividedList), "user", "state", "namespace", "workload", "run"),
 	standsAlone: true, pagesItself: true, build: tableOfRuns,
 	notes: func(r *reader) []string {
 		page := runsOf(r)

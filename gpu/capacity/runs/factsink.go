@@ -2,7 +2,6 @@ package runs
 
 import (
 	"math"
-	"time"
 
 	"github.com/prometheus/prometheus/model/labels"
 	"github.com/prometheus/prometheus/promql"
@@ -23,11 +22,11 @@ type factSink struct {
 	ids   []RunID // The run of each amount.
 }
 
-// startFact starts a query from factQuery. The result is complete only after rd.Wait.
-func startFact(rd *tally.Reader, f fact, expr string, at time.Time) *factSink {
+// startFact starts to read a fact in a scope. The result is complete only after rd.Wait.
+func startFact(rd *tally.Reader, f fact, in tally.Scope, matchers ...string) *factSink {
 	names := append([]string{"cluster"}, factQueries[f].by...) // Prices depend on the cluster.
 	sink := &factSink{names: names, shared: map[string]labels.Labels{}, builder: labels.NewScratchBuilder(len(names))}
-	rd.StartInto(sink, expr, at)
+	rd.StartInto(sink, factQuery(f, in, matchers...), in.End)
 	return sink
 }
 

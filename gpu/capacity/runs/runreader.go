@@ -75,11 +75,11 @@ var factQueries = [factCount]struct {
 }
 
 // factQuery returns PromQL for a fact, which is to be evaluated at the end of s.
-func (r *request) factQuery(f fact, s tally.Span, matchers ...string) string {
+func factQuery(f fact, s tally.Scope, matchers ...string) string {
 	q := factQueries[f]
 	by := append([]string{"cluster", "namespace", "workload", "run", run.BeganUnnamed}, q.by...)
 	return fmt.Sprintf("%s%s(%s(%s[%s]))",
-		q.operator, tally.Grouping(by), q.function, r.Selector(q.metric, matchers...), model.Duration(s.Length()))
+		q.operator, tally.Grouping(by), q.function, s.Selector(q.metric, matchers...), model.Duration(s.Span().Length()))
 }
 
 // request describes a list of runs.
@@ -96,6 +96,9 @@ func List(
 ) (*Page, error) {
 	req := request{Book: book, runs: opts, limit: limit}
 	req.Restrict(tenant.RestrictionFromContext(ctx))
+	if err := req.CheckDepartment(); err != nil {
+		return nil, err
+	}
 	runs, warnings, err := req.findRuns(ctx, query)
 	if err != nil {
 		return nil, err
@@ -107,7 +110,7 @@ func List(
 	if runs, err = rr.withGPUsInRange(ctx, runs); err != nil {
 		return nil, err
 	}
-	if err := rr.followBack(ctx, runs); err != nil {
+	if err := rr.followBack(ctx, bkt, runs); err != nil {
 		return nil, err
 	}
 	if err := rr.followForward(ctx, runs); err != nil {
@@ -134,21 +137,26 @@ func (r *request) findRuns(
 	ctx context.Context, query rules.QueryFunc,
 ) (runs []*runRecord, warnings []string, err error) {
 	rd := tally.NewReader(ctx, query)
-	starts := startFact(rd, factFirstStart, r.factQuery(factFirstStart, r.Span(), r.runs.matchers...), r.End)
+	var results []*factSink
+	for _, part := range r.Parts(r.Span()) {
+		results = append(results, startFact(rd, factFirstStart, part, r.runs.matchers...))
+	}
 	if warnings, err = rd.Wait(); err != nil {
 		return nil, nil, err
 	}
-	if len(starts.found) == 0 {
-		return nil, warnings, r.CheckNames(ctx, query)
-	}
-	byID := make(map[RunID]*runRecord, len(starts.ids))
-	for i, id := range starts.ids {
-		rec := byID[id]
-		if rec == nil {
-			rec = &runRecord{RunID: id, window: r.Span()}
-			byID[id], runs = rec, append(runs, rec)
+	byID := map[RunID]*runRecord{}
+	for _, starts := range results {
+		for i, id := range starts.ids {
+			rec := byID[id]
+			if rec == nil {
+				rec = &runRecord{RunID: id, window: r.Span()}
+				byID[id], runs = rec, append(runs, rec)
+			}
+			rec.facts[factFirstStart] = append(rec.facts[factFirstStart], starts.found[i])
 		}
-		rec.facts[factFirstStart] = append(rec.facts[factFirstStart], starts.found[i])
+	}
+	if len(runs) == 0 {
+		return nil, warnings, r.CheckNames(ctx, query)
 	}
 	return runs, warnings, nil
 }
@@ -182,14 +190,18 @@ func (rr *runReader) scan(
 		}
 		matchers = append(slices.Clip(matchers), tally.IsOneOf("workload", slices.Sorted(maps.Keys(names))))
 	}
-	parts := []tally.Span{s}
+	spans := []tally.Span{s}
 	if f == factBilled {
-		parts = s.Split(rr.req.PriceChanges())
+		spans = s.Split(rr.req.PriceChanges())
+	}
+	var parts []tally.Scope
+	for _, span := range spans {
+		parts = append(parts, rr.req.Parts(span)...)
 	}
 	results := make([]*factSink, len(parts))
 	rd := tally.NewReader(ctx, rr.query)
 	for i, part := range parts {
-		results[i] = startFact(rd, f, rr.req.factQuery(f, part, matchers...), part.End)
+		results[i] = startFact(rd, f, part, matchers...)
 	}
 	warnings, err := rd.Wait()
 	if err != nil {
@@ -199,7 +211,7 @@ func (rr *runReader) scan(
 	rr.warnings = append(rr.warnings, warnings...)
 	rr.mu.Unlock()
 
-	byRun := make(map[RunID]tally.Amounts, min(len(runs), len(results[0].found)))
+	byRun := map[RunID]tally.Amounts{}
 	for i, result := range results {
 		if f == factBilled {
 			rr.req.SetPrices(result.found, parts[i].Start)
@@ -237,13 +249,18 @@ func (rr *runReader) withGPUsInRange(ctx context.Context, runs []*runRecord) ([]
 const maxPause = 7 * 24 * time.Hour
 
 // followBack widens the windows of the runs that began before the range, and completes their factFirstStart.
-func (rr *runReader) followBack(ctx context.Context, runs []*runRecord) error {
+func (rr *runReader) followBack(ctx context.Context, bkt objstore.Bucket, runs []*runRecord) error {
 	// The first pass looks for all runs, because a run that has resumed states a later start. Each further pass looks
 	// twice as far back, but only for the runs that have started before the end of the previous pass.
 	searchedFrom := rr.req.Start
 	earlier := runs
 	for margin := maxPause; len(earlier) > 0 && margin < tally.MaxLength; margin *= 2 {
 		before := tally.Span{Start: searchedFrom.Add(-margin), End: searchedFrom}
+		if rr.req.Department != "" { // A closed month keeps its departments.
+			if err := rr.req.LoadSpan(ctx, bkt, before); err != nil {
+				return err
+			}
+		}
 		starts, err := rr.scan(ctx, earlier, factFirstStart, before)
 		if err != nil {
 			return err
@@ -362,9 +379,12 @@ func (rr *runReader) readPage(ctx context.Context, runs []*runRecord) (*Page, er
 	if err != nil {
 		return nil, err
 	}
+	for _, r := range shown {
+		rr.req.cutToDepartment(r)
+	}
 	opts.sort(shown) // Their starts are now exact.
 	slices.Sort(rr.warnings)
-	notes := append([]string{}, rr.req.DescribeEstimate()...) // JSON would show nil as null.
+	notes := append([]string{}, rr.req.DescribeSettings()...) // JSON would show nil as null.
 	notes = append(notes, slices.Compact(rr.warnings)...)
 	page := &Page{Total: len(runs), Currency: rr.req.Currency, Notes: notes, Runs: []*Run{}}
 	page.IsEstimate = rr.req.IsEstimate
@@ -376,6 +396,18 @@ func (rr *runReader) readPage(ctx context.Context, runs []*runRecord) (*Page, er
 		page.Runs = append(page.Runs, rr.req.describeRun(r, recorded))
 	}
 	return page, nil
+}
+
+// cutToDepartment drops what a run's records say about the time before its team joined the request's department.
+func (r *request) cutToDepartment(rec *runRecord) {
+	if r.Department == "" || rec.facts[factFirstStart] == nil {
+		return
+	}
+	early := rec.beforeRecords()
+	if joined := r.FirstCovered(rec.info().Get("team"), early); joined.After(early.Start) {
+		rec.facts[factFirstStart] = tally.Amounts{{Value: float64(joined.Unix())}}
+		rec.facts[factLastStart], rec.facts[factWait], rec.facts[factUnsaved] = nil, nil, nil
+	}
 }
 
 // runNotes says what the list of the range, or the figures of the given runs, may lack.
@@ -391,7 +423,9 @@ func (r request) runNotes(ctx context.Context, query rules.QueryFunc, shown []*R
 	if err != nil {
 		return nil, err
 	}
-	if r.Restriction != "" {
+	if r.Department != "" {
+		notes = append(notes, "A run has only the days on which its team was in the department.")
+	} else if r.Restriction != "" {
 		notes = append(notes, fmt.Sprintf("This credential is restricted to %s. The figures cover only those series.",
 			r.Restriction))
 	}
@@ -411,6 +445,9 @@ func (r request) runNotes(ctx context.Context, query rules.QueryFunc, shown []*R
 func DescribeMissing(ctx context.Context, query rules.QueryFunc, s tally.Scope) ([]string, error) {
 	if notes := s.DescribeUnchecked("Runs and goodput", run.TeamSeconds); notes != nil {
 		return notes, nil
+	}
+	if s.Department != "" { // The queries below would read other departments too.
+		return nil, nil
 	}
 	allocated := s.SumOver(ledger.TeamSeconds, time.Hour, nil, tally.InState(tally.AllocatedStates...))
 	missing := tally.Timeline{}

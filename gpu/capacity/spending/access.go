@@ -3,6 +3,8 @@ package spending
 import (
 	"context"
 	"math"
+	"slices"
+	"time"
 
 	"github.com/varvedb/varve/gpu/capacity/billing"
 	"github.com/varvedb/varve/gpu/capacity/tally"
@@ -31,4 +33,27 @@ func volumes(teams map[string]billing.Debts) map[string]float64 {
 		}
 	}
 	return seconds
+}
+
+// readsOtherDepartments reports whether the credential is for a department, and a team has time outside that department
+// in a period, or in the history from which it is projected.
+func (r *records) readsOtherDepartments(team string, period tally.Span) bool {
+	return r.book.IsConfined && slices.ContainsFunc(r.teams[team], func(d *billing.Debt) bool {
+		isRead := d.Charge.End.After(r.past[0].Start) || !dayOf(d).Before(period.Start)
+		return isRead && !r.book.Covers(d.Payer)
+	})
+}
+
+// projectsOtherDepartments is the same for the history of those who are members in the rest of a period.
+func (r *records) projectsOtherDepartments(period tally.Span, members func(time.Time) []string) bool {
+	if !r.book.IsConfined {
+		return false
+	}
+	teams := slices.Clone(members(r.last))
+	for _, day := range r.future {
+		if day.start.Before(period.End) && r.changes[day.start.Unix()] {
+			teams = append(teams, members(day.start)...)
+		}
+	}
+	return slices.ContainsFunc(teams, func(team string) bool { return r.readsOtherDepartments(team, r.past[0]) })
 }

@@ -130,6 +130,18 @@ func (r *records) usageOf(x tally.Amount) *usage {
 	return r.usage[team][product]
 }
 
+// hasStopped reports whether a team has held no GPU today, or on any day of the recent weeks. Its earlier use then says
+// nothing about its future.
+func (r *records) hasStopped(team string) bool {
+	const first = historyDays - recentWeeks*daysPerWeek
+	for _, u := range r.usage[team] {
+		if slices.ContainsFunc(u.charged[first:], func(hours float64) bool { return hours > 0 }) {
+			return false
+		}
+	}
+	return true
+}
+
 // use is the usage of some teams, in one unit.
 type use struct {
 	charged, wasted history
@@ -142,6 +154,9 @@ type use struct {
 func (r *records) useOf(teams []string, unitOf org.Budget, at time.Time) (u use) {
 	var sum usage
 	for _, team := range teams {
+		if r.hasStopped(team) {
+			continue
+		}
 		for product, hours := range r.usage[team] {
 			perHour := 1.0
 			if !unitOf.InGPUHours {

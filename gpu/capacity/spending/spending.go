@@ -17,6 +17,7 @@ import (
 	"github.com/varvedb/varve/gpu/capacity/money"
 	"github.com/varvedb/varve/gpu/capacity/org"
 	"github.com/varvedb/varve/gpu/capacity/tally"
+	"github.com/varvedb/varve/pkg/cliutil"
 	"github.com/varvedb/varve/pkg/rules"
 	"github.com/varvedb/varve/pkg/tenant"
 )
@@ -108,7 +109,8 @@ func periodsOf(chart *org.Chart, at time.Time) (periods []string) {
 // Read returns the accounts as of book.End, which must be a whole hour in the time zone of the budgets. A period that
 // ends at that time is reported whole. There is an account for each team and department that is in the organization
 // file, or that owes anything for this month. With book.Team set, or under a restriction of ctx, there are no
-// departments. Read ignores book.Start and book.Cluster, and loads the statements itself.
+// departments. With book.Department, there are only its accounts. Read ignores book.Start and book.Cluster, and loads
+// the statements itself.
 func Read(ctx context.Context, bkt objstore.Bucket, query rules.QueryFunc, book billing.Book) (*Overview, error) {
 	cal := newCalendar(book.End, book.Now)
 	book.Cluster, book.Month, book.LastMonth, book.PerGPU = "", "", "", false
@@ -127,8 +129,14 @@ func Read(ctx context.Context, bkt objstore.Bucket, query rules.QueryFunc, book 
 
 	o := &Overview{AsOf: cal.asOf}
 	for _, name := range r.teamNames() {
-		if isVisible(name) {
-			o.Teams = append(o.Teams, r.teamAccount(name))
+		if !isVisible(name) || !book.Covers(book.PayerAt(name, cal.last)) {
+			continue
+		}
+		if a := r.teamAccount(name); !r.readsOtherDepartments(name, a.Period) {
+			o.Teams = append(o.Teams, a)
+		} else {
+			o.Notes = append(o.Notes, fmt.Sprintf("The budget and the projection of the team %s are hidden, because they "+
+				"read days on which it was in another department.", cliutil.Printable(name)))
 		}
 	}
 	restriction := tenant.RestrictionFromContext(ctx)
@@ -137,7 +145,9 @@ func Read(ctx context.Context, bkt objstore.Bucket, query rules.QueryFunc, book 
 			"may read all of that team's time, and never a department's.", restriction.Selector))
 	} else if book.Team == "" {
 		for _, name := range r.departmentNames() {
-			o.Departments = append(o.Departments, r.departmentAccount(name))
+			if book.Department == "" || book.Department == name {
+				o.Departments = append(o.Departments, r.departmentAccount(name))
+			}
 		}
 	}
 	o.Notes = slices.Concat(o.Notes, r.notes(slices.Concat(o.Teams, o.Departments)), r.unmatched, r.warnings)
@@ -166,14 +176,34 @@ func (r *records) debtors(all map[string]billing.Debts) []string {
 }
 
 func (r *records) teamAccount(name string) Account {
-	a := Account{Payer: r.book.PayerAt(name, r.last), Budget: r.book.Organization.Team(name, r.last).Budget}
+	budget := r.finalBudget(func(at time.Time) org.Budget { return r.book.Organization.Team(name, at).Budget })
+	a := Account{Payer: r.book.PayerAt(name, r.last), Budget: budget}
 	return r.complete(a, r.teams[name], func(time.Time) []string { return []string{name} })
 }
 
 func (r *records) departmentAccount(name string) Account {
-	a := Account{Payer: billing.Payer{Department: name}, Budget: r.book.Organization.DepartmentBudget(name, r.last)}
+	budget := r.finalBudget(func(at time.Time) org.Budget { return r.book.Organization.DepartmentBudget(name, at) })
+	a := Account{Payer: billing.Payer{Department: name}, Budget: budget}
 	members := func(at time.Time) []string { return r.membersAt(at)[name] }
 	return r.complete(a, r.departments[name], members)
+}
+
+// finalBudget returns the current budget, with the amount that it will have at the end of its period.
+func (r *records) finalBudget(budgetAt func(time.Time) org.Budget) org.Budget {
+	current := budgetAt(r.last)
+	if current.Period == "" {
+		return current
+	}
+	end := tally.PeriodOf(r.last, current.Period).End
+	for _, day := range r.future {
+		if !day.start.Before(end) || !r.changes[day.start.Unix()] {
+			continue
+		}
+		if next := budgetAt(day.start); next.Period == current.Period && next.InGPUHours == current.InGPUHours {
+			current = next
+		}
+	}
+	return current
 }
 
 // membersAt returns the teams of each department, which it groups only once for each time.
@@ -199,6 +229,11 @@ func (r *records) complete(a Account, owed billing.Debts, members func(time.Time
 		a.Spent = money.Round(a.Spent) // Floating point does not add up cents exactly.
 	}
 
+	if r.projectsOtherDepartments(a.Period, members) {
+		a.Projected, a.Error, a.Waste, a.LastDay, a.UsualDay = math.NaN(), math.NaN(), math.NaN(), math.NaN(), math.NaN()
+		a.Reason = "it reads days on which a team was in another department"
+		return a
+	}
 	current := r.useOf(members(r.last), a.Budget, r.last)
 	a.LastDay, a.UsualDay = current.lastDay, current.charged.usualDay()
 	if a.Reason = r.obstacle(a); a.Reason != "" {
