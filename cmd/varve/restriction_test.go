@@ -6,6 +6,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"net/url"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -37,6 +38,45 @@ func TestTokenWithExclusion(t *testing.T) {
 		require.Contains(t, body, `as in namespace=~\"a|b\"`, path)
 		status, body = s.send(t, "GET", path, bearer(strings.TrimSpace(token))...)
 		require.Equal(t, http.StatusOK, status, body)
+	}
+}
+
+func TestTokenOfADepartmentGivesOnlyReports(t *testing.T) {
+	t.Parallel()
+	file := writeConfig(t, "# No credentials yet.")
+	create := func(flags ...string) (string, error) {
+		return execute(t, append([]string{"token", "create", "--file=" + file, "--name=head", "--tenant=a"}, flags...)...)
+	}
+	for flags, want := range map[string]string{
+		"--scope=read --department=":                        "--department is empty",
+		"--scope=read --department=none":                    "must name a department",
+		"--scope=read,admin --department=d":                 "only the read scope",
+		`--scope=read --department=d --matchers={team="a"}`: "both a department and matchers",
+	} {
+		_, err := create(strings.Fields(flags)...)
+		require.ErrorContains(t, err, want)
+	}
+	token, err := create("--scope=read", "--department=products")
+	require.NoError(t, err)
+
+	organization := writeConfig(t, "teams: [{from: 2026-01-01, team: t, department: products}]")
+	s, _ := startServer(t, "--storage.path="+t.TempDir(), "--auth.credentials-file="+file,
+		"--capacity.organization-file="+organization)
+	s.waitReady(t, 200, "ready")
+	allowed := []string{"/api/v1/capacity", "/api/v1/gpu/runs", "/api/v1/status/session"}
+	for _, r := range s.routes() {
+		method, path, hasMethod := strings.Cut(r.pattern, " ")
+		if !hasMethod {
+			method, path = http.MethodGet, r.pattern
+		}
+		want := http.StatusForbidden
+		if slices.Contains(allowed, strings.TrimPrefix(path, "/prometheus")) {
+			want = http.StatusOK
+		}
+		if !r.policy.Public {
+			status, body := s.send(t, method, path, bearer(strings.TrimSpace(token))...)
+			require.Equal(t, want, status, "%s: %s", r.pattern, body)
+		}
 	}
 }
 

@@ -123,6 +123,21 @@ func TestVerdictsChangeBills(t *testing.T) {
 	require.ErrorContains(t, err, "000005.json")
 }
 
+func TestVerdictCoversTheTimeOfAReportOnItsPeriod(t *testing.T) {
+	t.Parallel()
+	from := time.Date(simulationStart.Year(), simulationStart.Month()-2, 10, 2, 0, 0, 0, time.UTC)
+	to := from.Add(time.Hour)
+	s := newSimulation(t, 0, append(slices.Clip(gpuModelFlags), "--capacity.price=60")...)
+	s.importSeries(trainingGPU("east", "a", from.Add(-time.Hour), to.Add(time.Hour)))
+	s.settle()
+	_, err := s.decide(from, to, declareFailure)
+	require.NoError(t, err)
+	s.settle()
+	teams, err := s.client("capacity", "--table=teams", fmt.Sprint("--start=", from.Unix()), fmt.Sprint("--end=", to.Unix()))
+	require.NoError(t, err)
+	require.Contains(t, teams, "\na,0,0,0,0,1,", "the whole hour is blocked")
+}
+
 func (s *simulation) monthReport(month, params string) string {
 	s.t.Helper()
 	status, body := s.server.request(s.t, http.MethodGet, "/api/v1/capacity?range="+month+params, "")

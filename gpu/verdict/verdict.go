@@ -126,14 +126,9 @@ func (v Verdict) isVisibleTo(restriction rules.Selector) bool {
 	})
 }
 
-// TimeRange returns the range of the steps that the verdict is about. A step books the time that ends with it, so a
-// failure covers the steps after Start up to End, as a report on that period does. What a verdict of no failure dismisses
-// is dated by its first step, so that covers the steps from Start on.
+// TimeRange returns the range of the steps on which the verdict can have an effect; see ForModel.
 func (v Verdict) TimeRange() block.TimeRange {
-	if v.Kind == Failure {
-		return block.Inclusive(v.Start.UnixMilli()+1, v.End.UnixMilli())
-	}
-	return block.TimeRange{From: v.Start.UnixMilli(), To: v.End.UnixMilli()}
+	return block.Inclusive(v.Start.UnixMilli(), v.End.UnixMilli())
 }
 
 // Spans reports whether o's range lies within v's.
@@ -199,14 +194,24 @@ func (l Log) CheckReplacement(v Verdict) error {
 }
 
 // ForModel converts the verdicts in force for the model.
-func (l Log) ForModel() (list []failure.Verdict) {
+//
+// A step books the time that ends with it, so a verdict covers the steps after its start up to its end, as a report on
+// that period does. A failure is dated by its first step, so a dismissal also covers the step at its start, unless any
+// other verdict does.
+func (l Log) ForModel() []failure.Verdict {
+	var atStarts, all []failure.Verdict
 	for _, v := range l.inForce() {
-		list = append(list, failure.Verdict{
+		covered := failure.Verdict{
 			Cluster: v.Cluster, Node: v.Node, Namespace: v.Namespace, Workload: v.Workload,
-			From: v.TimeRange().From, To: v.TimeRange().To, IsFailure: v.Kind == Failure, Reason: v.Reason,
-		})
+			From: v.Start.UnixMilli() + 1, To: v.End.UnixMilli() + 1, IsFailure: v.Kind == Failure, Reason: v.Reason,
+		}
+		all = append(all, covered)
+		if !covered.IsFailure {
+			covered.From, covered.To = v.Start.UnixMilli(), covered.From
+			atStarts = append(atStarts, covered)
+		}
 	}
-	return list
+	return append(atStarts, all...)
 }
 
 // Concerns reports whether the verdict has overruled a failure, or had declared it until a withdrawal.

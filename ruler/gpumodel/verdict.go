@@ -151,7 +151,7 @@ func (m *Model) candidates(ctx context.Context, log verdict.Log, v verdict.Verdi
 		by = "namespace, workload"
 		selector = fmt.Sprintf("%s{workload=%q}", ledger.WorkloadSeconds, v.Workload)
 	}
-	length := v.End.Sub(v.Start).Milliseconds()
+	length := v.TimeRange().To - v.TimeRange().From
 	expr := fmt.Sprintf("group by (cluster, %s) (count_over_time(%s[%dms]))", by, selector, length)
 	result, err := m.queryAt(ctx, expr, v.TimeRange().MaxTime())
 	for _, s := range result {
@@ -188,7 +188,7 @@ func (m *Model) trace(
 
 	group := func(by, metric, matchers string) string {
 		return fmt.Sprintf("group by (%s) (count_over_time(%s{cluster=%q, %s}[%dms]))",
-			by, metric, v.Cluster, matchers, v.End.Sub(v.Start).Milliseconds())
+			by, metric, v.Cluster, matchers, v.TimeRange().To-v.TimeRange().From)
 	}
 	workload := fmt.Sprintf("namespace=%q, workload=%q", v.Namespace, v.Workload)
 	expr := group("team, namespace, failure", ledger.GPUSeconds, workload)

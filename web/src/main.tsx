@@ -3,7 +3,7 @@ import { useEffect, useErrorBoundary, useState } from "preact/hooks";
 import { BadTimes } from "./components/badtimes";
 import { Field, IconButton, Search, SearchNotice } from "./components/controls";
 import { moveThroughResults } from "./components/found";
-import { Loaded, Notice, UnheardAlerts } from "./components/layout";
+import { Loaded, Notice, PageHeader, UnheardAlerts } from "./components/layout";
 import { SilencesProvider } from "./components/silences";
 import { WithTenant, impliedTenant, knownTenants, releaseTenant } from "./components/tenant";
 import { Client, type Session, SessionContext, getToken, reloadIfTokenChanged, setToken, useLoad } from "./lib/api";
@@ -55,6 +55,9 @@ const sections: Record<string, string> = { workload: "jobs", team: "capacity", r
 /** These pages pass their times to the API, which also takes dates and named periods, and reports any error. */
 const reportPages = ["capacity", "team"];
 
+/** The pages that a credential for a department opens. The first also takes the place of the fleet. */
+const departmentPages = ["capacity", "team", "jobs"];
+
 function App() {
   useLocation();
   const [theme, toggleTheme] = useThemeSetting();
@@ -62,7 +65,11 @@ function App() {
   useEffect(() => addEventListener("unauthorized", (e) => setDenial((e as CustomEvent).detail)), []);
   // The session is the same for all tenants, and must load even if the URL has a bad one.
   const session = useLoad(() => new Client(undefined, "").get<Session>("status/session"), []);
+  const isConfined = Boolean(session.data?.department);
+  const isAtHome = isConfined && currentPage() === "";
+  useEffect(() => void (isAtHome && location.replace(href(departmentPages[0]))), [isAtHome]);
   const section = currentPage() in menu ? currentPage() : (sections[currentPage()] ?? "");
+  const entries = Object.entries(menu).filter(([page]) => !isConfined || departmentPages.includes(page));
   const content = () => {
     // The runbook needs neither a credential nor a querier.
     if (currentPage() === "runbook") return <RunbookPage />;
@@ -88,13 +95,13 @@ function App() {
           Varve
         </a>
         <nav aria-label="Pages">
-          {Object.entries(menu).map(([page, title]) => (
+          {entries.map(([page, title]) => (
             <a href={href(page)} aria-current={page === section ? "page" : undefined}>
               {title}
             </a>
           ))}
         </nav>
-        {session.data?.querier && <FleetSearch />}
+        {session.data?.querier && !isConfined && <FleetSearch />}
         <div class="controls">
           {session.data && <Identity session={session.data} />}
           {getToken() && <button onClick={() => setToken("")}>Sign out</button>}
@@ -111,6 +118,17 @@ function Page({ session }: { session: Session }) {
   const Content = pages[currentPage()] ?? FleetPage;
   if (error) return <Notice tone="bad">This page could not be drawn: {String(error)}</Notice>;
   if (!session.querier) return <Notice>This Varve process serves no queries. Open the address of a querier.</Notice>;
+  if (session.department) {
+    const refusal = (
+      <>
+        <PageHeader title="Not available" />
+        <Notice>This credential is for a department, so it opens only Capacity and Jobs.</Notice>
+      </>
+    );
+    return (
+      <SessionContext value={session}>{departmentPages.includes(currentPage()) ? <Content /> : refusal}</SessionContext>
+    );
+  }
   return (
     <SessionContext value={session}>
       {!session.matchers.length && <UnheardAlerts />}
@@ -145,7 +163,7 @@ function FleetSearch() {
 }
 
 function Identity({ session }: { session: Session }) {
-  const { matchers, credential } = session;
+  const { matchers, credential, department } = session;
   return (
     <>
       {matchers.length > 0 && (
@@ -153,6 +171,7 @@ function Identity({ session }: { session: Session }) {
           {matchers.join(", ")}
         </span>
       )}
+      {department && <span class="badge">Department {department}</span>}
       <label class="tenant">
         <span>Tenant</span>
         <Field

@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import { createHash } from "node:crypto";
-import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { after, before } from "node:test";
@@ -46,13 +46,15 @@ const organization = {
     { team: "robotics", department: "research", cost_center: "4711", budget: 15000, per: "month", quota: 2 },
     { team: "vision", department: "research", cost_center: "4712", budget_gpu_hours: 40000, per: "quarter", quota: 24 },
     { team: HOSTILE, department: HOSTILE, cost_center: HOSTILE, budget: 1000, per: "year" },
+    { team: "newcomers", budget: 500, per: "month" },
   ]),
   departments: inTenant([{ department: "research", budget: 60000, per: "month" }]),
 };
 
 // Each token is the name of its credential.
 const credentials = Object.entries({
-  admin: { tenants: ["*"], scopes: ["read", "rules"] },
+  admin: { tenants: ["*"], scopes: ["read", "rules", "admin"] },
+  research: { tenants: ["anonymous"], scopes: ["read"], department: "research" },
   robotics: { tenants: ["anonymous"], scopes: ["read"], matchers: '{team="robotics"}' },
 }).map(([name, grant]) => ({ name, token_sha256: createHash("sha256").update(name).digest("hex"), ...grant }));
 
@@ -84,14 +86,15 @@ before(async () => {
   const args = [
     storage,
     "--auth.credentials-file=credentials.yaml",
-    "--capacity.organization-file=organization.yaml",
+    `--capacity.organization-file=${join(dir, "organization.yaml")}`,
     "--capacity.price=2.53",
     "--no-gpu.model",
     "--limits.min-rule-interval=1s",
     "--rules.poll-interval=1s",
     "--rules.query-offset=0s",
   ];
-  const files = { "credentials.yaml": JSON.stringify(credentials), "organization.yaml": JSON.stringify(organization) };
+  const files = { "credentials.yaml": JSON.stringify(credentials) };
+  writeFileSync(join(dir, "organization.yaml"), JSON.stringify(organization));
   [browser, varve] = await Promise.all([launchBrowser(), startVarve(args, files)]);
   const group = JSON.stringify({ name: "spend", interval: "2s", rules: alertRules });
   await eventually(async () => assert.ok((await call("config/v1/rules/test", { method: "POST", body: group })).ok));
@@ -135,6 +138,8 @@ uiTest("from departments to their teams", { path: `capacity?tab=billing&${NOVEMB
   await press(page, link(departments, "No department"));
   await settlesAt(page, () => column(teams, "Team"), ["stray"]);
   await press(page, button(page, "Usage"));
+  await settlesAt(page, () => column(card(page, "Workloads"), "Workload"), ["test"]);
+  await press(page, button(page, "Failures"));
   assert.equal(param(page, "department"), null);
 });
 
@@ -145,7 +150,7 @@ uiTest("budgets have the figures of the API", { path: `capacity?${NOVEMBER}&clus
   const accounts = (await records("budgets", NOVEMBER)).filter((a) => a.budget !== null);
   assert.deepEqual(
     accounts.map((a) => a.status),
-    ["on track", "exceeded", "at risk", "on track"],
+    ["on track", "exceeded", "at risk", "on track", "on track"],
   );
   for (const a of accounts) {
     const row = account(page, a.team ? `team ${a.team}` : `department ${a.department}`);
@@ -166,7 +171,7 @@ uiTest("budgets have the figures of the API", { path: `capacity?${NOVEMBER}&clus
   await press(page, button(robotics, "What grew most?"), "Space");
   await page.reload();
   await settlesAt(page, () => column(robotics, "Workload"), ["grasp"]);
-  assert.match(await download(page, button(robotics, "CSV")), /east,robotics,grasp,0,1344,/);
+  assert.match(await download(page, button(robotics, "CSV")), /east,,robotics,grasp,0,1344,/);
   await press(page, button(account(page, `team ${HOSTILE}`), "What grew most?"));
   await settlesAt(page, () => column(page, "Workload"), [HOSTILE]);
 
@@ -216,8 +221,101 @@ uiTest("a purchase plan", { path: `capacity?tab=plan&${NOVEMBER}`, statuses: [40
   await shows(page.locator(".answer"), (await report(`table=purchase&${query}`)).purchase.summary);
   assert.match(await download(page, button(page, "CSV")), /east,H100,today,29,.*,30000/);
 
-  await typeDate("06012027");
-  await shows(page.getByRole("status").filter({ hasText: "Cannot" }), /^Cannot plan for 2027-06-01: .* 2025-\S+\.$/);
+  const [file] = await Promise.all([page.waitForEvent("download"), button(page, "CSV").click()]);
+  assert.equal(file.suggestedFilename(), "purchase_2025-11-25-for-99-percent.csv");
+  assert.match(readFileSync(await file.path(), "utf8"), /,date,share\n.*,2025-11-25,0.99\n/);
+
+  await typeDate("06012028");
+  await shows(page.getByRole("status").filter({ hasText: "Date" }), /^Date must be from 2025-11-16 to 2027-11-16/);
+});
+
+uiTest("a plan shows the end of the range, which can be removed", { statuses: [400] }, async (page) => {
+  const october = "start=2025-10-01&end=2025-11-01";
+  await page.goto(`./capacity?${october}`);
+  const [{ trend }] = (await report(`parts=forecasts&${october}`)).forecasts;
+  await shows(tile(page, "Capacity runs out"), trend.runsOut);
+  await press(page, button(page, "Plan"));
+  await shows(page.locator(".answer"), /, buy \d+ GPUs/); // It reaches beyond that date.
+  await shows(page.getByRole("status"), "This is the plan as of the end of the time range");
+  await press(page, page.locator(".chip", { hasText: "end: 2025-11-01" }));
+  await shows(page.getByRole("status"), /^Cannot plan a purchase: the ledger has no GPUs/);
+});
+
+uiTest("parameters without a field are chips", {}, async (page) => {
+  await page.goto("./capacity?tab=usage&range=7d&end=2025-11-16&currency=EUR&energy_price=0.2&period=week");
+  const chips = async () => (await page.locator(".chip").allTextContents()).map((text) => text.trim());
+  await settlesAt(page, chips, ["end: 2025-11-16", "currency: EUR", "energy_price: 0.2", "period: week"]);
+});
+
+uiTest(
+  "an open month has one bill in every time zone",
+  { path: "capacity?tab=billing&range=2025-10" },
+  async (page) => {
+    const bill = await download(page, button(page, "FOCUS"));
+    const total = await tile(page, "Charged to teams").innerText();
+    await type(page, "Time zone", "Pacific/Auckland");
+    await shows(page.locator("main"), "does not begin at midnight in Pacific/Auckland");
+    assert.equal(await tile(page, "Charged to teams").innerText(), total);
+    assert.equal(await download(page, button(page, "FOCUS")), bill);
+  },
+);
+
+uiTest(
+  "budgets and quotas cover all clusters",
+  { path: `capacity?tab=quotas&cluster=east&${NOVEMBER}` },
+  async (page) => {
+    await shows(page.locator("main"), "The quotas of the organization file cover all clusters");
+    assert.doesNotMatch(await page.locator("main").innerText(), /--capacity.organization-file/);
+    await page.goto(`./team?team=robotics&cluster=east&${NOVEMBER}`);
+    await shows(account(page, "team robotics"), "15,000.00");
+    await shows(page.locator("main"), "cover all clusters");
+  },
+);
+
+uiTest("a team with a budget, but no GPU time", { path: `capacity?tab=budgets&${NOVEMBER}` }, async (page) => {
+  await press(page, link(page, "newcomers"));
+  await shows(page.locator("main"), "The team newcomers has no GPU time");
+  assert.deepEqual((await figures(account(page, "team newcomers"))).slice(0, 2), ["500.00 USD", "0.00"]);
+});
+
+uiTest("a tab asks only for its own parts", { path: `capacity?tab=usage&${NOVEMBER}` }, async (page) => {
+  await settled(page);
+  const [request] = await Promise.all([page.waitForRequest(/v1\/capacity/), button(page, "Quotas").click()]);
+  assert.equal(new URL(request.url()).searchParams.get("parts"), "quotas,moves");
+});
+
+uiTest("the head of a department sees its reports and jobs", { token: "research" }, async (page) => {
+  await page.waitForURL(/capacity/);
+  assert.deepEqual(await page.locator("nav[aria-label=Pages] a").allTextContents(), ["Jobs", "Capacity"]);
+  await page.goto(`./capacity?${NOVEMBER}`);
+  await settlesAt(page, async () => (await column(card(page, "Teams"), "Team")).sort(), ["robotics", "vision"]);
+  for (const [tab, text] of Object.entries({ Usage: "notebook", Billing: "4711", Budgets: "60,000.00" })) {
+    await press(page, button(page, tab));
+    await shows(page.locator("main"), text);
+    assert.doesNotMatch(await page.locator("main").innerText(), /stray|newcomers/);
+  }
+  await press(page, link(page, "robotics"));
+  await shows(account(page, "team robotics"), "15,000.00");
+  await press(page, link(page, "Jobs"));
+  await shows(page.locator("main"), "A run has only the days");
+  await page.goto("./graph");
+  await shows(page.locator("main"), "opens only Capacity and Jobs");
+});
+
+uiTest("each page that depends on a rejected file says so", {}, async (page) => {
+  const file = join(dir, "organization.yaml");
+  const reload = () => call("-/reload", { method: "POST" });
+  writeFileSync(file, "teams:\n  - {from: 2025-01-01, team: a}\n  - {from: 2025-01-01, team: b, budget: 50,000}\n");
+  try {
+    await reload();
+    for (const path of ["capacity?tab=budgets", "capacity?tab=billing", "capacity?tab=quotas", "team?team=vision"]) {
+      await page.goto(`./${path}&${NOVEMBER}`);
+      await shows(page.locator("main"), "The organization file was rejected at line 3");
+    }
+  } finally {
+    writeFileSync(file, JSON.stringify(organization));
+    assert.ok((await reload()).ok);
+  }
 });
 
 for (const token of ["admin", "robotics"]) {
@@ -233,7 +331,7 @@ for (const token of ["admin", "robotics"]) {
       await page.goto(`./capacity?${period}`);
       await press(page, tile(page, "Budgets").getByRole("link"));
       await shows(account(page, "team robotics"), money(spent));
-      assert.equal(await page.locator(".account").count(), token === "admin" ? 4 : 1);
+      assert.equal(await page.locator(".account").count(), token === "admin" ? 5 : 1);
     }
   });
 

@@ -25,12 +25,12 @@ type capacityCmd struct {
 	Range    string           `xor:"start" placeholder:"RANGE" help:"A duration up to the end, such as 7d, a month such as 2026-11, a quarter such as 2026-Q4, or this- or last- followed by day, week, month, quarter or year, such as last-week. Weeks start on Monday. A report covers whole hours."`
 	Start    cliutil.TimeFlag `xor:"start" placeholder:"TIME" help:"Start of the report: a date, an RFC 3339 timestamp, Unix seconds, or a duration relative to now such as -7d. Defaults to 30 days before the end."`
 	End      cliutil.TimeFlag `placeholder:"TIME" help:"End of the report, in the same formats. A date stands for the start of that day. Defaults to now. The forecast is made as of this flag, whatever --range is."`
-	Timezone string           `placeholder:"ZONE" help:"Time zone of dates, days and months. Defaults to the server's --capacity.timezone."`
+	Timezone string           `placeholder:"ZONE" help:"Time zone of dates and days. Defaults to the server's --capacity.timezone, in which the months of bills always begin."`
 	Period   string           `placeholder:"NAME" help:"Length of the rows over time: day, week, month or quarter."`
 	Cluster  string           `placeholder:"NAME" help:"Report on one cluster only."`
 	Team     string           `placeholder:"NAME" help:"Report on one team only."`
 
-	Department string `placeholder:"NAME" help:"Limit --table to one department, or with none to the teams without one. It applies to departments, chargeback, teams, months, corrections, focus, budgets and growth."`
+	Department string `placeholder:"NAME" help:"Report on one department only, or with none on the teams without one. That leaves out failures, quotas, forecasts and other figures of the fleet."`
 
 	Sort string `placeholder:"NAME" help:"Order of teams, users and workloads: waste, which is the default, or cost. With --table, also any of its columns, the largest first. Order of runs: start, which is the default, duration, gpus, wait, interruptions, goodput or cost."`
 
@@ -39,12 +39,13 @@ type capacityCmd struct {
 	EnergyPrice string   `placeholder:"PRICE" help:"Price of a kWh. Defaults to the server's --capacity.energy-price."`
 	Currency    string   `placeholder:"NAME" help:"Currency of the prices."`
 
-	Format string `enum:"auto,text,json,html,csv" default:"auto" help:"Output format. One of: ${enum}. The default follows the extension of --output-file, and is otherwise text, or CSV with any --table but purchase. HTML is a self-contained web page with charts."`
-	File   string `name:"output-file" type:"path" placeholder:"FILE" help:"Write to this file instead of standard output. {date} in its name stands for today's date. If the command fails, the file stays as it was."`
-	All    bool   `help:"Print all figures, forecasts and tables as text, not only the findings and the main totals. --sort, --limit and --period imply it. JSON and HTML are always complete."`
-	Table  string `placeholder:"NAME" help:"Print all rows of one table, as CSV, JSON or text: teams, departments, chargeback for cost centers, months, corrections, correction-totals by cause, budgets, growth for the workloads of a team or department that grew most, users, workloads, oversized for those that fit a smaller MIG profile, tokens, goodput, quotas, moves for the quota to move, failures, unexplained, maintenance, offenders, causes, availability, models, racks, clusters, reconciliation, periods, or focus for FinOps FOCUS 1.2. The table purchase plans how many GPUs to buy. The table runs lists jobs, and prints only as many as --limit, which defaults to 20 in text."`
-	PromQL bool   `name:"promql" help:"Show the query behind each figure that is printed. JSON and HTML always include them."`
-	Width  int    `placeholder:"N" help:"Width of the text in characters. Wider tables are printed in parts. Defaults to the terminal's width, or else 80."`
+	Format string   `enum:"auto,text,json,html,csv" default:"auto" help:"Output format. One of: ${enum}. The default follows the extension of --output-file, and is otherwise text, or CSV with any --table but purchase. HTML is a self-contained web page with charts."`
+	File   string   `name:"output-file" type:"path" placeholder:"FILE" help:"Write to this file instead of standard output. {date} in its name stands for today's date. If the command fails, the file stays as it was."`
+	All    bool     `help:"Print all figures, forecasts and tables as text, not only the findings and the main totals. --sort, --limit and --period imply it. JSON and HTML are complete by default."`
+	Table  string   `placeholder:"NAME" help:"Print all rows of one table, as CSV, JSON or text: teams, departments, chargeback for cost centers, months, corrections, correction-totals by cause, budgets, growth for the workloads of a team or department that grew most, users, workloads, oversized for those that fit a smaller MIG profile, tokens for the cost of each served model, goodput, quotas, moves for the quota to move, failures, unexplained, maintenance, offenders, causes, availability, models, racks, clusters, reconciliation, periods, or focus for FinOps FOCUS 1.2. The table purchase plans how many GPUs to buy. The table runs lists jobs, and prints only as many as --limit, which defaults to 20 in text."`
+	Parts  []string `placeholder:"NAME" help:"Print only these parts, or with --table these too: summary, findings, forecasts, or the names of tables."`
+	PromQL bool     `name:"promql" help:"Show the query behind each figure that is printed. JSON and HTML always include them."`
+	Width  int      `placeholder:"N" help:"Width of the text in characters. Wider tables are printed in parts. Defaults to the terminal's width, or else 80."`
 
 	Runs     runFlags      `embed:""`
 	Purchase purchaseFlags `embed:""`
@@ -66,7 +67,7 @@ type runFlags struct {
 
 // purchaseFlags apply only to --table=purchase.
 type purchaseFlags struct {
-	NeededOn      string   `placeholder:"DATE" help:"With --table=purchase, the date on which the GPUs are needed. Defaults to 90 days from now, or as far as the history allows."`
+	NeededOn      string   `placeholder:"DATE" help:"With --table=purchase, the date on which the GPUs are needed. Defaults to 90 days from now, and can be up to two years ahead."`
 	Share         string   `placeholder:"SHARE" help:"With --table=purchase, the share of hours that are to have no queue, from 50% to 100%. Defaults to 95%."`
 	PurchasePrice []string `sep:"none" placeholder:"[MODEL=]PRICE" help:"With --table=purchase, the price of buying one GPU, with models as in --price. Can be repeated. Without it, the plan has the cost of a year of GPU-hours."`
 }
@@ -114,7 +115,7 @@ func (c *capacityCmd) outputFormat() (string, error) {
 	}
 	switch format {
 	case "auto":
-		if oneTable && c.Table != "purchase" { // A plan is for people to read.
+		if oneTable && c.Table != "purchase" && len(c.Parts) == 0 { // A plan is for people to read.
 			return "csv", nil
 		}
 		return "text", nil
@@ -171,6 +172,7 @@ func (c *capacityCmd) print(e cli.Env, out io.Writer) error {
 		"sort":         {c.Sort},
 		"limit":        {c.Limit},
 		"table":        {c.Table},
+		"parts":        {strings.Join(c.Parts, ",")},
 		"user":         {c.Runs.User},
 		"state":        {c.Runs.State},
 		"namespace":    {c.Runs.Namespace},

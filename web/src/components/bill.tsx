@@ -98,12 +98,11 @@ export function Corrections({ report }: { report: Report }) {
       {month}
     </a>,
   ];
-  const department = param("department"); // The totals by cause are not known by department.
   const changed = { render: ([, months]: Row) => <span>{String(months).split(", ").map(link)}</span> };
   return (
     <>
-      {!department && <TableCard id="correction-totals" report={report} overrides={{ changed }} />}
-      <TableCard id="corrections" report={report} department={department} />
+      <TableCard id="correction-totals" report={report} overrides={{ changed }} />
+      <TableCard id="corrections" report={report} />
     </>
   );
 }

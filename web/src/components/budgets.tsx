@@ -1,4 +1,4 @@
-// Shows the table of budgets; see gpu/capacity/budgets.go.
+// Shows the table of budgets; see gpu/capacity/report/budgets.go.
 import type { VNode } from "preact";
 import { useState } from "preact/hooks";
 import { useSession } from "../lib/api";
@@ -6,7 +6,7 @@ import { format, formatDate } from "../lib/format";
 import { max } from "../lib/math";
 import { href, param, setParams, withParams } from "../lib/url";
 import { Badge, Card, Facts, Loaded, Notice, Swatch } from "./layout";
-import { GettingStarted, isChosen } from "./organization";
+import { AllClusters, GettingStarted, isChosen } from "./organization";
 import { Download, type Report, TableCard, dayOf, recordsOf, sameReport, tableOf, useReport } from "./report";
 import { Table } from "./table";
 
@@ -26,7 +26,7 @@ const tones = {
 } as const;
 
 /** Budgets cover all clusters, and are in the server's currency and time zone, whatever the other tabs show. */
-export const BUDGETS = { table: "budgets", cluster: "", currency: "", timezone: "" };
+export const BUDGETS = { table: "budgets", cluster: "", currency: "", timezone: "", department: "" };
 
 const hasBudget = (a: Account) => a.budget !== null;
 const nameOf = (a: Account) => a.team || a.department;
@@ -73,12 +73,21 @@ export function Budgets({ report }: { report: Report }) {
   );
 }
 
-/** Shows the budget in a team's usual report, if it has one. */
-export function TeamBudget({ report }: { report: Report }) {
+/** Shows a team's budget, if it has one. The report on a single cluster lacks it. */
+export function TeamBudget({ report: ofPage }: { report: Report }) {
+  const ofAll = useReport(BUDGETS, Boolean(param("cluster")));
+  const report = (param("cluster") && ofAll.data) || ofPage;
   const table = tableOf(report, "budgets");
   const accounts = table ? recordsOf<Account>(table).filter(hasBudget) : [];
-  if (!accounts.length) return null;
-  return <AccountCard report={report} title="Budget" accounts={accounts} footer={<Method report={report} />} />;
+  return (
+    <>
+      {ofAll.error && <Notice tone="bad">Cannot load the budget: {ofAll.error.message}</Notice>}
+      {accounts.length > 0 && (
+        <AllClusters>The budget, and any quota of the organization file, cover all clusters.</AllClusters>
+      )}
+      <AccountCard report={report} title="Budget" accounts={accounts} footer={<Method report={report} />} />
+    </>
+  );
 }
 
 function Method({ report }: { report: Report }) {

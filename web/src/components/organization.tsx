@@ -15,8 +15,8 @@ export const isChosen = (department: string) => ["", department || NONE].include
 
 /** Says how to get what a tab lacks. A restricted credential cannot tell whether that exists, nor add it. */
 export function GettingStarted({ what, children }: { what: string; children: ComponentChildren }) {
-  const restricted = useSession().matchers.length > 0;
-  if (restricted) return <Notice>There are no {what} that this credential may see.</Notice>;
+  const { matchers, department } = useSession();
+  if (matchers.length > 0 || department) return <Notice>There are no {what} that this credential may see.</Notice>;
   return (
     <Notice>
       {children} an <a href={href("runbook", { page: "guides/budgets.md" })}>organization file</a>, and start Varve with{" "}
@@ -36,7 +36,6 @@ export function DepartmentCard({ id, report }: { id: "departments" | "chargeback
     <TableCard
       id={id}
       report={report}
-      department={param("department")}
       overrides={report.team || param("department") ? { department: { value: department.value } } : { department }}
     />
   );
@@ -54,7 +53,15 @@ export function Departments({ report }: { report: Report }) {
   );
 }
 
-export const hasQuotas = (report: Report) => tableOf(report, "quotas").rows.length > 0;
+export const hasQuotas = (report: Report) => tableOf(report, "quotas")?.rows.length > 0;
+
+/** Says why a choice of cluster does not apply to what the organization file sets. */
+export const AllClusters = ({ children }: { children: ComponentChildren }) =>
+  param("cluster") ? (
+    <Notice>
+      {children} <a href={withParams({ cluster: "" })}>Show all clusters.</a>
+    </Notice>
+  ) : null;
 
 export function QuotaCard({ report }: { report: Report }) {
   const render = (row: Row) => {
@@ -77,7 +84,9 @@ export function QuotaCard({ report }: { report: Report }) {
 
 export function Quotas({ report }: { report: Report }) {
   const restricted = useSession().matchers.length > 0;
+  const ofFile = <AllClusters>The quotas of the organization file cover all clusters, and are left out.</AllClusters>;
   if (!hasQuotas(report)) {
+    if (param("cluster")) return ofFile;
     return (
       <GettingStarted what="quotas">
         To compare use with quotas, send Kueue's metrics, or give your teams quotas in
@@ -87,6 +96,7 @@ export function Quotas({ report }: { report: Report }) {
   const seesAllTeams = !restricted && !report.team;
   return (
     <>
+      {ofFile}
       {seesAllTeams && <Moves report={report} />}
       <QuotaCard report={report} />
     </>

@@ -1,4 +1,4 @@
-// The parts of pages that show a report of /api/v1/capacity; see gpu/capacity/report.go.
+// The parts of pages that show a report of /api/v1/capacity; see gpu/capacity/report/report.go.
 import type { ComponentChildren } from "preact";
 import { useMemo } from "preact/hooks";
 import { Client, type Labels, type Load, useLoad, useSession } from "../lib/api";
@@ -8,9 +8,9 @@ import { trueLast } from "../lib/math";
 import { around, during, links, states } from "../lib/model";
 import { jobName, withoutReversals } from "../lib/runs";
 import { DAY, addDays, clock, parseTime, timeParam } from "../lib/time";
-import { type Params, appendPrices, href, param, search, setParams } from "../lib/url";
+import { type Params, appendPrices, currentPage, href, param, search, setParams } from "../lib/url";
 import { Chart, type Line } from "./chart";
-import { DownloadButton, Field, Select, searchFilter } from "./controls";
+import { DownloadButton, Field, FilterChips, Select, searchFilter } from "./controls";
 import { Badge, Card, Icon, Loaded, Notice, Tile } from "./layout";
 import { NoRows, PAST_THE_END, Pager } from "./lists";
 import { type Column, Table, orderOf, setOrder } from "./table";
@@ -36,7 +36,7 @@ interface ReportTable {
 export interface Forecast {
   subject: string;
   summary: string;
-  history: { date: string; allocated: number; queued: number; capacity: number }[];
+  history: { date: string; allocated: number; queued: number; peak: number; capacity: number }[];
   queries: Record<string, string>;
   trend?: { demand: number; perDay: number; capacity: number; error: number; runsOut?: string };
 }
@@ -64,10 +64,12 @@ export interface Report {
   summary: (Measure & { value: number | null })[];
   tables: ReportTable[];
   forecasts: Forecast[];
-  purchase?: { date: string; summary: string };
+  purchase?: { date: string; share: number; summary: string };
   notes: string[];
   /** The currentRange with which useReport has asked for it. */
   askedRange: string;
+  /** The parts for which useReport has asked. */
+  askedParts?: string;
 }
 
 const ranges = {
@@ -99,6 +101,12 @@ const settings = ["range", "start", "end", "timezone", "period", "cluster", "pri
 /** Returns the settings, for links to another report on the same period. */
 export const sameReport = () => Object.fromEntries(settings.map((name) => [name, param(name)]));
 
+/** The tabs of the capacity page that can be limited to a department. */
+export const BY_DEPARTMENT = ["overview", "usage", "billing", "budgets"];
+
+export const chosenDepartment = () =>
+  currentPage() === "capacity" && BY_DEPARTMENT.includes(param("tab", "overview")) ? param("department") : "";
+
 export function reportPath({ purchase_price = "", ...more }: Params) {
   const { price, period, energy_price, ...others } = sameReport();
   // The API refuses a parameter that does not apply to the table.
@@ -108,7 +116,8 @@ export function reportPath({ purchase_price = "", ...more }: Params) {
     energy_price: isOneOf("budgets", "growth", "purchase") ? "" : energy_price,
     sort: param("team") && isOneOf("", "teams", "users", "workloads") ? "cost" : "",
   };
-  const params = new URLSearchParams(search({ ...others, ...applicable, team: param("team"), ...more }));
+  const owner = { team: param("team"), department: chosenDepartment() };
+  const params = new URLSearchParams(search({ ...others, ...applicable, ...owner, ...more }));
   appendPrices(params, price);
   appendPrices(params, String(purchase_price), "purchase_price");
   return `capacity?${params}`;
@@ -116,16 +125,16 @@ export function reportPath({ purchase_price = "", ...more }: Params) {
 
 const currentRange = () => ["range", "start", "end", "timezone"].map((name) => param(name)).join();
 
-/**
- * Loads the usual report, or one with more parameters, and again whenever time changes. While it is not wanted, the
- * load has no data.
- */
-export function useReport(more: Params = { limit: 1000 }, isWanted = true, time?: number) {
+/** Loads a report, and again whenever time changes. While it is not wanted, the load has no data. */
+export function useReport(more: Params, isWanted = true, time?: number) {
   const path = isWanted && reportPath(more);
-  const askedRange = currentRange();
-  const load = async (api: Client) => (path ? { ...(await api.get<Report>(path)), askedRange } : undefined);
-  return useLoad(load, [path, askedRange, time]) as Load<Report>;
+  const asked = { askedRange: currentRange(), askedParts: more.parts };
+  const load = async (api: Client) => (path ? { ...(await api.get<Report>(path)), ...asked } : undefined);
+  return useLoad(load, [path, asked.askedRange, time]) as Load<Report>;
 }
+
+/** Returns the parameters of a report with some parts. The server sorts and pages any table with more rows. */
+export const withParts = (parts: string) => ({ parts: parts.replaceAll(" ", ","), limit: 1000 });
 
 /** Returns the local midnight of a date or timestamp in the report's zone, so that it is shown as the same date. */
 export const dayOf = (text: string) => parseTime(`${text.slice(0, 10)}T00:00`);
@@ -143,11 +152,16 @@ function lastDayBefore(end: string) {
   return addDays(end, isMidnight ? -1 : 0);
 }
 
-/** only names the one choice, besides the price, that applies to a view without the usual report. */
+/**
+ * only names the one choice, besides the price, that applies to a view without the usual report. Each other parameter
+ * that affects the view is shown as a chip.
+ */
 export function ReportControls({ report, only }: { report?: Report; only?: "range" | "cluster" }) {
+  const isConfined = Boolean(useSession().department);
   // Without a time range, the querier would load all of history.
   const clusters = useLoad(
-    (api) => {
+    async (api) => {
+      if (isConfined) return [];
       const range = report ? { start: report.start, end: report.end } : { start: clock() - DAY };
       return api.get<string[]>("label/cluster/values", { "match[]": "varve:ledger_team_seconds", ...range });
     },
@@ -196,15 +210,24 @@ export function ReportControls({ report, only }: { report?: Report; only?: "rang
   const price = field("price", "Price of a GPU-hour, such as 2.50 or H100=2.50, 1.20", {
     placeholder: "Price per GPU-hour",
   });
+  const end = custom ? [] : ["end"];
+  const others = {
+    range: end,
+    cluster: ["end", "timezone", "currency"],
+    all: [...end, "currency", "energy_price", ...(param("tab") === "usage" ? ["period"] : [])],
+  };
+  const chips = <FilterChips names={others[only ?? "all"]} />;
   if (only)
     return (
       <>
+        {chips}
         {{ range, cluster }[only]}
         {price}
       </>
     );
   return (
     <>
+      {chips}
       {range}
       {cluster}
       {field("timezone", "Time zone", {
@@ -215,12 +238,8 @@ export function ReportControls({ report, only }: { report?: Report; only?: "rang
       <button aria-pressed={!!param("promql")} onClick={() => setParams({ promql: param("promql") ? "" : 1 })}>
         <Icon name="code" /> PromQL
       </button>
-      {!param("department") && <Download report={report} params={{ format: "html" }} text="Report" />}
-      <Download
-        report={report}
-        params={{ format: "csv", table: "focus", department: param("department") }}
-        text="FOCUS"
-      />
+      <Download report={report} params={{ format: "html" }} text="Report" />
+      <Download report={report} params={{ format: "csv", table: "focus" }} text="FOCUS" />
     </>
   );
 }
@@ -238,8 +257,9 @@ export function describePeriod({ start, end, timezone, estimate, prices, provisi
   return days + provisional + (estimate ? " · Estimate" : "") + (prices ? ` · ${prices}` : "");
 }
 
-/** Names the days of a report, or its month once that is over. */
-function periodName({ month, start, end, asOf }: Report) {
+/** Names the days of a report, its month once that is over, or what it plans for. */
+function periodName({ month, start, end, asOf, purchase }: Report) {
+  if (purchase) return `${purchase.date}-for-${Number((100 * purchase.share).toFixed(4))}-percent`;
   const isOver = parseTime(end) <= parseTime(asOf);
   return month && isOver ? month : `${start.slice(0, 10)}-to-${lastDayBefore(end)}`;
 }
@@ -254,7 +274,8 @@ interface DownloadProps {
 
 /** Saves a report under a name such as teams_2026-11_team-robotics.csv. */
 export function Download({ report, params, ...button }: DownloadProps) {
-  const restricted = useSession().matchers.length > 0;
+  const { matchers, department } = useSession();
+  const restricted = matchers.length > 0 || department !== "";
   const path = reportPath(params);
   const asked = new URLSearchParams(path.slice(path.indexOf("?")));
   const filters = ["team", "department", "cluster"].filter((name) => asked.has(name));
@@ -273,7 +294,12 @@ export function Download({ report, params, ...button }: DownloadProps) {
 }
 
 const units: Record<string, Unit> = { ratio: "ratio", kWh: "kWh", currency: "money" };
-const unitsByID: Record<string, Unit> = { availability: "fineRatio", differenceRatio: "fineRatio" };
+const unitsByID: Record<string, Unit> = {
+  availability: "fineRatio",
+  differenceRatio: "fineRatio",
+  costPerMillion: "price",
+  costPerMillionOfAll: "price",
+};
 const unitOf = (m: Measure) => unitsByID[m.id!] ?? units[m.unit!] ?? "number";
 
 /** Most reports have no rows for these tables, or none that a team may see. */
@@ -349,14 +375,14 @@ export function targetsOf(report: Report): Record<string, (labels: Labels) => st
   // A failure has its own times. Otherwise, links to hardware end at the time of its status.
   const ofFailure = (l: Labels) => (l.from ? around(parseTime(l.from), l.to ? parseTime(l.to) : asOf) : undefined);
   const latest = during(asOf - Math.max(30 * DAY, Math.ceil((asOf - start) / DAY) * DAY), asOf);
-  // A failure's row can list several teams or workloads, which have no common page.
-  const several = (l: Labels) => l.from && `${l.team}${l.workload}`.includes(", ");
+  // The row of a failure or a served model can list several teams or workloads, which have no common page.
+  const several = (l: Labels) => (l.from || l.served_model) && `${l.namespace}${l.team}${l.workload}`.includes(", ");
   return {
     workload: (l) =>
       several(l) ? undefined : links.workload(l, { ...(ofFailure(l) ?? during(start, end)), price: param("price") }),
     node: (l) => links.node(l, ofFailure(l) ?? latest),
     uuid: (l) => links.gpu(l, latest),
-    team: (l) => (several(l) ? undefined : href("team", { team: l.team, ...sameReport() })),
+    team: (l) => (l.from && several(l) ? undefined : href("team", { team: l.team, ...sameReport() })),
     month: (l) =>
       href(report.team ? "team" : "capacity", {
         team: report.team,
@@ -430,8 +456,6 @@ interface TableCardProps {
   report: Report;
   /** The parameters of the report, if they are not those of the page. */
   period?: Params;
-  /** Limits the table to a department, which the report itself cannot be. */
-  department?: string;
   /** The parameter of the page's own filter field, if it has one. */
   filter?: string;
   /** Changes columns, by their IDs. */
@@ -439,16 +463,23 @@ interface TableCardProps {
 }
 
 /** Shows a table. The table of users is left out if no exporter names any, as are some that are usually empty. */
-export function TableCard({ id, report, period, department, filter, overrides }: TableCardProps) {
-  const restricted = useSession().matchers.length > 0;
+export function TableCard({ id, report, period, filter, overrides }: TableCardProps) {
+  const session = useSession();
+  const restricted = session.matchers.length > 0;
   const table = tableOf(report, id);
   if (!table) return null;
   if (id === "users" && !table.rows.some(([, user]) => user)) return null;
   if (HIDDEN_IF_EMPTY.includes(id) && !table.rows.length) return null;
   const labelsOf = (row: Row) => recordsOf<Labels>({ ...table, rows: [row] })[0];
   const targets = targetsOf(report);
+  if (session.department) delete targets.workload; // That page needs queries.
   const oneCluster = id !== "clusters" && tableOf(report, "clusters")?.rows.length === 1;
   const hidden = ["to", "id", "incident", "name", "jobs", oneCluster && "cluster", report.team && "team"];
+  if (id === "purchase") hidden.push("date", "share"); // The page has fields for them.
+  // By default, a team is a namespace.
+  const isTelling = (l: Labels) => l.namespace && l.namespace !== l.team;
+  const isShortened = table.rows.length < table.totalRows;
+  if (!isShortened && !recordsOf<Labels>(table).some(isTelling)) hidden.push("namespace");
   // These tables are wide enough, and the table chargeback has the same labels.
   if (["teams", "users", "workloads"].includes(id)) hidden.push("department", "cost_center");
   const columns = table.columns.map((c, i): Column<Row> => {
@@ -481,9 +512,8 @@ export function TableCard({ id, report, period, department, filter, overrides }:
   const searchParam = filter ?? `search.${id}`;
   const matches = searchFilter(searchParam);
   const rows = table.rows.filter((row) => matches(() => [labelsOf(row)]));
-  const isShortened = table.rows.length < table.totalRows;
   // The browser would order workloads of equal cost differently than varve capacity does.
-  const isPaged = isShortened || id === "workloads" || department;
+  const isPaged = isShortened || id === "workloads";
   const setSearch = (text: string) => setParams({ [searchParam]: text, [`offset.${id}`]: undefined });
   const hasField = !filter && (table.totalRows > 10 || id === "workloads" || param(searchParam));
   const none = restricted ? "None that this credential may see." : "None in this time range.";
@@ -497,7 +527,7 @@ export function TableCard({ id, report, period, department, filter, overrides }:
           {hasField && (
             <Field label="Filter rows" placeholder="Filter" value={param(searchParam)} onChange={setSearch} />
           )}
-          <Download report={report} params={{ ...period, department, format: "csv", table: id }} text="CSV" quiet />
+          <Download report={report} params={{ ...period, format: "csv", table: id }} text="CSV" quiet />
         </>
       }
     >
@@ -505,7 +535,7 @@ export function TableCard({ id, report, period, department, filter, overrides }:
         <Notice tone="warning">{warning}</Notice>
       ))}
       {isPaged ? (
-        <PagedTable {...{ id, report, period, department, empty }} columns={shown} search={param(searchParam)} />
+        <PagedTable {...{ id, report, period, empty }} columns={shown} search={param(searchParam)} />
       ) : (
         <Table id={id} columns={shown} rows={id === "periods" ? rows.toReversed() : rows} empty={empty} />
       )}
@@ -518,19 +548,19 @@ const PAGE_SIZE = 20;
 
 type PagedProps = TableCardProps & { columns: Column<Row>[]; search: string; empty: ComponentChildren };
 
-/** Shows a table that the server searches, sorts and pages. The report has the first page of all departments. */
-function PagedTable({ id, report, period, department, columns, search, empty }: PagedProps) {
+/** Shows a table that the server searches, sorts and pages. The report has the first page. */
+function PagedTable({ id, report, period, columns, search, empty }: PagedProps) {
   const { title, descending } = orderOf(id);
   const sort = columns.find((c) => c.title === title)?.sortKey;
   const order = sort ? { sort, order: descending ? "desc" : "asc" } : {};
   const offset = param(`offset.${id}`);
-  const isAsked = Boolean(sort || offset || search || department);
-  const page = useReport({ ...period, department, table: id, ...order, offset, search, limit: PAGE_SIZE }, isAsked);
-  const data = department ? page.data : (isAsked && page.data) || report;
-  const load = { ...page, data, outdated: Boolean(data) && isAsked && page.loading };
+  const isAsked = Boolean(sort || offset || search);
+  const page = useReport({ ...period, table: id, ...order, offset, search, limit: PAGE_SIZE }, isAsked);
+  const data = (isAsked && page.data) || report;
+  const load = { ...page, data, outdated: isAsked && page.loading };
   const onChange = (key: string, descend: boolean) =>
     setOrder(id, columns.find((c) => c.sortKey === key)!.title, descend);
-  const { rows = [], totalRows = 0 } = data ? tableOf(data, id) : {};
+  const { rows, totalRows } = tableOf(data, id);
   return (
     <Loaded load={load} what="the rows">
       {() => (

@@ -5,7 +5,7 @@ import { loadErrors } from "../lib/diagnostics";
 import type { Unit } from "../lib/format";
 import { graphLink } from "../lib/links";
 import { sum } from "../lib/math";
-import { PAID, WAITING, links, overStep } from "../lib/model";
+import { WAITING, links, overStep } from "../lib/model";
 import { type Phase, phases } from "../lib/runs";
 import { HOUR, type Window, setWindow, steps, withLastStep } from "../lib/time";
 import { markEstimate, param, setParams } from "../lib/url";
@@ -84,7 +84,7 @@ async function loadSignals(api: Client, request: Request) {
 
 async function loadCost(api: Client, request: Request, tokens: Row): Promise<Row> {
   const { labels, restricted, prices, currency } = request;
-  const held = heldGPUs("workload_seconds", { ...labels, state: PAID }, "model", request.window, restricted);
+  const held = heldGPUs("token_seconds", labels, "model", request.window, restricted);
   const models = await api.queryRange(held.query, held.window);
   const times = steps(held.window);
   const values = times.map((time, i) => {
@@ -95,7 +95,7 @@ async function loadCost(api: Client, request: Request, tokens: Row): Promise<Row
     const rate = tokens.lines[0].values[tokens.times.indexOf(time)];
     return priced && rate && perHour >= 0 ? (1e6 * perHour) / (rate * HOUR) : null;
   });
-  const note = markEstimate(`In ${currency}, from the price of its GPUs`);
+  const note = markEstimate(`In ${currency}, from the price of those of its GPUs that count tokens`);
   return { title: "Cost per million tokens", note, unit: "price", query: "", times, lines: [{ label: "", values }] };
 }
 

@@ -29,6 +29,8 @@ export interface Session {
   defaultTenant: string;
   /** If there are any, the credential is "restricted": it sees only the series that match, such as one team's. */
   matchers: string[];
+  /** If it is set, the credential opens only the reports and the jobs of this department. */
+  department: string;
   scopes: string[];
   /** Whether this process has an Alertmanager to ask for silences. */
   alertmanager: boolean;

@@ -1,4 +1,4 @@
-// Groups failures as the report does; see gpu/capacity/incidents.go.
+// Groups failures as the report does; see gpu/capacity/report/incidents.go.
 import type { Client } from "./api";
 import { type Period, loadFailures } from "./failures";
 import { DAY, HOUR, MINUTE, makeWindow } from "./time";

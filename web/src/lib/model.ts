@@ -371,8 +371,8 @@ export const links = {
   rack: ({ cluster, rack }: Labels, time = sameTime()) => href("", { cluster, rack, ...time }),
   node: ({ cluster, node }: Labels, time = sameTime()) => href("node", { cluster, node, ...time }),
   gpu: ({ uuid }: Labels, time = sameTime()) => href("gpu", { uuid, ...time }),
-  workload: ({ cluster, team, workload }: Labels, time = sameTime()) =>
-    href("workload", { cluster, team, workload, ...time }),
+  workload: ({ cluster, namespace, team, workload }: Labels, time = sameTime()) =>
+    href("workload", { cluster, team, workload, namespace: namespace === team ? "" : namespace, ...time }),
   team: ({ team }: Labels) => href("team", { team }),
   failure: (id: string) => href("failure", { id, price: param("price") }),
 };

@@ -45,7 +45,9 @@ export const withParams = (params: Params) =>
 
 /** Identifies the current page and what it is about. */
 export const currentSubject = () =>
-  [currentPage(), ...["tenant", "node", "uuid", "workload", "run", "id"].map((name) => param(name))].join("\n");
+  [currentPage(), ...["tenant", "node", "uuid", "namespace", "workload", "run", "id"].map((name) => param(name))].join(
+    "\n",
+  );
 
 /** Identifies what a reader takes for one document. Other parameters change only a part of it. */
 const currentDocument = () =>

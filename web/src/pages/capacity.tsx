@@ -7,6 +7,7 @@ import { FilterChips, Segmented } from "../components/controls";
 import { Card, Empty, Loaded, Notice, PageHeader } from "../components/layout";
 import { DepartmentCard, Departments, Quotas } from "../components/organization";
 import {
+  BY_DEPARTMENT,
   Figures,
   type Forecast,
   PeriodChart,
@@ -14,6 +15,7 @@ import {
   type Report,
   ReportControls,
   TableCard,
+  chosenDepartment,
   dayOf,
   describePeriod,
   efficiencyOf,
@@ -22,9 +24,10 @@ import {
   tableOf,
   targetsOf,
   useReport,
+  withParts,
 } from "../components/report";
 import { VerdictList } from "../components/verdicts";
-import type { Labels } from "../lib/api";
+import { type Labels, useSession } from "../lib/api";
 import { formatDate } from "../lib/format";
 import { DAY, addDays } from "../lib/time";
 import { choice, param, setParams, withParams } from "../lib/url";
@@ -46,14 +49,25 @@ const ownReports: Record<string, { only: "range" | "cluster"; subtitle: string }
   plan: { only: "cluster", subtitle: "The GPUs to buy, from the peak hours and the availability so far" },
 };
 
-/** The tabs that can be limited to a department. */
-const byDepartment = ["billing", "budgets"];
+/** The parts of the report that each other tab shows. The table clusters also says whether there are several. */
+const partsOf: Labels = {
+  overview: "findings summary forecasts periods departments teams",
+  usage: "summary clusters goodput workloads oversized tokens users periods",
+  failures: "availability failures unexplained causes maintenance offenders models racks clusters",
+  billing: "summary departments chargeback teams months correction-totals corrections reconciliation clusters",
+  quotas: "quotas moves",
+};
 
 export function CapacityPage() {
-  const tab = choice("tab", tabs);
+  const isConfined = Boolean(useSession().department);
+  const offered = Object.fromEntries(Object.entries(tabs).filter(([id]) => !isConfined || BY_DEPARTMENT.includes(id)));
+  const tab = choice("tab", offered);
   const own = ownReports[tab];
-  const load = useReport(undefined, !own);
-  const ignoresDepartment = Boolean(param("department")) && !byDepartment.includes(tab);
+  const asked = withParts(partsOf[tab] ?? "");
+  const load = useReport(asked, !own);
+  // The previous tab's report still serves the header, but lacks this tab's parts.
+  const ofTab = load.data?.askedParts === asked.parts ? load : { ...load, data: undefined };
+  const ignoresDepartment = Boolean(param("department")) && !BY_DEPARTMENT.includes(tab);
   useLayoutEffect(() => {
     if (ignoresDepartment) setParams({ department: "" }, "replaceState");
   }, [ignoresDepartment]);
@@ -67,13 +81,13 @@ export function CapacityPage() {
         <ReportControls report={load.data} only={own?.only} />
       </PageHeader>
       <div class="controls">
-        <Segmented label="View" options={tabs} value={tab} onChange={(tab) => setParams({ tab })} />
+        <Segmented label="View" options={offered} value={tab} onChange={(tab) => setParams({ tab })} />
       </div>
       {tab === "budgets" && <BudgetsTab />}
       {tab === "plan" && <Plan />}
       {!own && (
-        <Loaded load={load} what="the capacity report">
-          {(report) => <ReportView report={report} />}
+        <Loaded load={ofTab} what="the capacity report">
+          {(report) => <ReportView report={report} tab={tab} />}
         </Loaded>
       )}
     </>
@@ -96,18 +110,23 @@ function BudgetsTab() {
   );
 }
 
-function ReportView({ report }: { report: Report }) {
+function ReportView({ report, tab }: { report: Report; tab: string }) {
+  const isOfDepartment = Boolean(useSession().department || chosenDepartment());
   // While no cluster has a history to chart, one card says so for all.
   const young = report.forecasts.length > 1 && report.forecasts.every((f) => f.history.length < 2);
   const forecasts = young ? [{ ...report.forecasts[0], subject: "" }] : report.forecasts;
   const cards = (...ids: string[]) => ids.map((id) => <TableCard key={id} id={id} report={report} />);
   const unattributed = report.summary.filter((f) => f.id === "unattributedCost" && f.value).map((f) => f.id);
+  const payers = ["totalCost", "teamCost", ...unattributed, "operatorCost", "wasteCost", "energyCost"];
   const efficiency = efficiencyOf(report).filter((id) => id !== "peakMemory");
-  const views: Record<string, VNode> = {
-    overview: (
+  const views: Record<string, () => VNode> = {
+    overview: () => (
       <>
         <Findings report={report} />
-        <Figures report={report} ids={["total", "busyShare", "wasteRatio", "totalCost"]} />
+        <Figures
+          report={report}
+          ids={["total", "busyShare", "wasteRatio", isOfDepartment ? "teamCost" : "totalCost"]}
+        />
         <div class="grid">
           <PeriodChart table={tableOf(report, "periods")} wide={forecasts.length % 2 === 0} />
           {forecasts.map((forecast) => (
@@ -118,45 +137,37 @@ function ReportView({ report }: { report: Report }) {
         {cards("teams")}
       </>
     ),
-    usage: (
+    usage: () => (
       <>
-        <Figures report={report} ids={[...efficiency, "fragmentation", "energy"]} />
+        <Figures report={report} ids={[...efficiency, ...(isOfDepartment ? [] : ["fragmentation"]), "energy"]} />
         {cards("clusters", "goodput", "workloads", "oversized", "tokens", "users", "periods")}
       </>
     ),
-    failures: (
+    failures: () => (
       <>
         {cards("availability", "failures", "unexplained", "causes", "maintenance", "offenders")}
         <div class="grid">{cards("models", "racks")}</div>
       </>
     ),
-    billing: param("department") ? (
+    billing: () => (
       <>
-        <Departments report={report} />
-        <Corrections report={report} />
-      </>
-    ) : (
-      <>
-        <MonthlyBill report={report} />
-        <Figures
-          report={report}
-          ids={["totalCost", "teamCost", ...unattributed, "operatorCost", "wasteCost", "energyCost"]}
-        />
+        {!isOfDepartment && <MonthlyBill report={report} />}
+        <Figures report={report} ids={isOfDepartment ? ["teamCost", "wasteCost", "energyCost"] : payers} />
         <Departments report={report} />
         {cards("teams", "months")}
         <Corrections report={report} />
         {cards("reconciliation")}
-        <VerdictList />
+        {!isOfDepartment && <VerdictList />}
       </>
     ),
-    quotas: <Quotas report={report} />,
+    quotas: () => <Quotas report={report} />,
   };
   return (
     <>
       {notesOf(report).map((note) => (
         <Notice>{note}</Notice>
       ))}
-      {views[choice("tab", tabs)]}
+      {views[tab]()}
     </>
   );
 }
@@ -206,10 +217,10 @@ function ForecastCard({ forecast, report }: { forecast: Forecast; report: Report
       values: [...values, ...future.map((_, i) => next(i + 1))],
     });
     const capacity = history.map((d) => d.capacity);
-    const demand = history.map((d) => d.allocated + d.queued);
+    const demand = history.map((d) => d.peak);
     const lines: Line[] = [
       line("Healthy GPUs", "muted", capacity, () => trend!.capacity),
-      line("Allocated and queued", "busy", demand),
+      line("Allocated and queued, at peak hours", "busy", demand),
     ];
     if (trend) {
       const expected = (days: number) => Math.max(0, trend.demand + days * trend.perDay);
@@ -222,7 +233,7 @@ function ForecastCard({ forecast, report }: { forecast: Forecast; report: Report
   return (
     <Card
       title={subject ? `Forecast for ${subject}` : "Forecast"}
-      note={history.at(-1) && `From the daily averages up to ${formatDate(dayOf(history.at(-1)!.date))}`}
+      note={history.at(-1) && `From the hours up to ${formatDate(dayOf(history.at(-1)!.date))}`}
     >
       {history.length > 1 ? (
         <p>

@@ -3,7 +3,7 @@ import { TimePicker, searchWords } from "../components/controls";
 import { Badge, Card, LabelList, Loaded } from "../components/layout";
 import { NoRows, Shortened, wantsAllRows } from "../components/lists";
 import { clusterColumn } from "../components/panels";
-import { TableCard, useReport } from "../components/report";
+import { TableCard, useReport, withParts } from "../components/report";
 import { SilenceOf } from "../components/silences";
 import { Table } from "../components/table";
 import { VerdictList } from "../components/verdicts";
@@ -91,7 +91,7 @@ function PastFailures({ window }: { window: Window }) {
     end: Math.ceil(window.end / HOUR) * HOUR,
     timezone: Intl.DateTimeFormat().resolvedOptions().timeZone,
   };
-  const load = useReport({ ...period, limit: 1000 }, true, window.end);
+  const load = useReport({ ...period, ...withParts("failures unexplained maintenance clusters") }, true, window.end);
   return (
     <Loaded load={load} what="the failures">
       {(report) =>

@@ -2,7 +2,7 @@ import { Field, FilterChips, Select, TimePicker } from "../components/controls";
 import { Badge, Card, Loaded, PageHeader } from "../components/layout";
 import { NoRows, PAST_THE_END, Pager } from "../components/lists";
 import { type Column, Table } from "../components/table";
-import { type Client, useLoad } from "../lib/api";
+import { type Client, useLoad, useSession } from "../lib/api";
 import { format, formatSpan } from "../lib/format";
 import { RUN_INFO } from "../lib/owners";
 import {
@@ -26,12 +26,12 @@ const PAGE_SIZE = 50;
 const filterNames = ["search", "user", "team", "state", "cluster", "workload"];
 const settings = [...filterNames, "sort", "order", "offset"];
 
-async function loadPage(api: Client, filter: Params) {
+async function loadPage(api: Client, filter: Params, mayQuery: boolean) {
   // Unlike the runs, these lookups are subject to the tenant's limits. The page works without them.
-  const valuesOf = (label: string, metric: string) =>
-    api
-      .get<string[]>(`label/${label}/values`, { "match[]": metric, start: filter.start, end: filter.end })
-      .catch(() => []);
+  const valuesOf = async (label: string, metric: string) => {
+    const params = { "match[]": metric, start: filter.start, end: filter.end };
+    return mayQuery ? api.get<string[]>(`label/${label}/values`, params).catch(() => []) : [];
+  };
   const request = { ...filter };
   // A whole name, in any case, is matched exactly, so that ada's bookmark omits adam. Any other text is a search.
   for (const label of ["user", "team"].filter((label) => filter[label])) {
@@ -47,8 +47,8 @@ async function loadPage(api: Client, filter: Params) {
   return { ...page, hasClusters: new Set([...clusters, ...page.runs.map((run) => run.cluster)]).size > 1 };
 }
 
-const columns = (currency: string, hasClusters: boolean): Column<Run>[] => [
-  { title: "Job", value: runName, link: runLink },
+const columns = (currency: string, hasClusters: boolean, mayQuery: boolean): Column<Run>[] => [
+  { title: "Job", value: runName, link: mayQuery ? runLink : undefined },
   { title: "Cluster", value: (run) => (hasClusters ? run.cluster : undefined) },
   { title: "Team", value: (run) => run.team || "unknown" },
   { title: "User", value: (run) => run.user || "unknown" },
@@ -82,7 +82,8 @@ export function JobsPage() {
   const window = useWindow(7 * DAY, 5 * MINUTE);
   const chosen = Object.fromEntries(settings.map((name) => [name, param(name)]));
   const filter = { ...chosen, start: window.end - window.range, end: window.end, limit: PAGE_SIZE };
-  const load = useLoad((api) => loadPage(api, filter), [filter, param("price")]);
+  const mayQuery = !useSession().department;
+  const load = useLoad((api) => loadPage(api, filter, mayQuery), [filter, param("price")]);
   const field = (name: string, label: string) => (
     <Field label={label} placeholder={label} value={param(name)} onChange={(v) => changeList({ [name]: v.trim() })} />
   );
@@ -117,7 +118,7 @@ export function JobsPage() {
               <Table
                 id="runs"
                 rows={runs}
-                columns={columns(currency, hasClusters)}
+                columns={columns(currency, hasClusters, mayQuery)}
                 limit={PAGE_SIZE}
                 serverOrder={serverOrder}
                 empty={

@@ -1,10 +1,10 @@
-// The purchase plan on the capacity page; see gpu/capacity/purchasetable.go.
+// The purchase plan on the capacity page; see gpu/capacity/report/purchase.go.
 import { Field } from "../components/controls";
 import { Loaded, Notice } from "../components/layout";
 import { type Report, type Row, TableCard, tableOf, useReport } from "../components/report";
 import type { Column } from "../components/table";
 import { type Unit, format } from "../lib/format";
-import { param, setParams } from "../lib/url";
+import { param, setParams, withParams } from "../lib/url";
 
 /** A plan chooses its own history. As for the forecast, an end makes it that of an earlier day. */
 const planParams = () => ({
@@ -31,6 +31,12 @@ export function Plan() {
         {field("share", "Share of hours without a queue", { placeholder: "95%" })}
         {field("purchase_price", "Purchase price of a GPU (optional)", { placeholder: "H100=30000, A100=9000" })}
       </div>
+      {param("end") && (
+        <Notice>
+          This is the plan as of the end of the time range.{" "}
+          <a href={withParams({ end: "", start: "" })}>Plan from today.</a>
+        </Notice>
+      )}
       {refusal ? (
         <Notice tone="warning">{`${refusal[0].toUpperCase()}${refusal.slice(1)}.`}</Notice>
       ) : (

@@ -1,4 +1,4 @@
-// Shows the ranking of /api/v1/gpu/suspects; see gpu/capacity/suspects.go.
+// Shows the ranking of /api/v1/gpu/suspects; see gpu/capacity/report/suspects.go.
 import { Search, searchFilter } from "../components/controls";
 import { Badge, Card, Loaded, Notice, PageHeader } from "../components/layout";
 import { NoRows } from "../components/lists";

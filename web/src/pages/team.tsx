@@ -15,9 +15,15 @@ import {
   notesOf,
   tableOf,
   useReport,
+  withParts,
 } from "../components/report";
+import { useSession } from "../lib/api";
 import { links } from "../lib/model";
 import { href, param } from "../lib/url";
+
+const PARTS =
+  "summary budgets chargeback quotas workloads oversized tokens users months correction-totals corrections periods " +
+  "failures clusters";
 
 const renamed = (report: Report): Record<string, [string, string]> => ({
   teamCost: [report.estimate ? "Estimated cost" : "Owed", "for busy, idle and stalled time"],
@@ -28,7 +34,8 @@ const renamed = (report: Report): Record<string, [string, string]> => ({
 export const TeamPage = () => <Team key={param("team")} team={param("team")} />;
 
 function Team({ team }: { team: string }) {
-  const load = useReport();
+  const load = useReport(withParts(PARTS));
+  const isConfined = Boolean(useSession().department);
   const all = <a href={href("capacity", sameReport())}>All teams</a>;
   if (!team) return <Notice>This address names no team. {all}</Notice>;
   const gpus = <a href={links.fleet({ cluster: param("cluster"), team })}>Its GPUs now</a>;
@@ -40,14 +47,14 @@ function Team({ team }: { team: string }) {
         below={
           load.data && (
             <>
-              {describePeriod(load.data)} · {gpus}
+              {describePeriod(load.data)} {!isConfined && <>· {gpus}</>}
             </>
           )
         }
       >
         <ReportControls report={load.data} />
       </PageHeader>
-      <FiringNow labels={{ cluster: param("cluster") || undefined, team }} lead="Firing now:" />
+      {!isConfined && <FiringNow labels={{ cluster: param("cluster") || undefined, team }} lead="Firing now:" />}
       <Loaded load={load} what="the team's report">
         {(report) => (
           <>
@@ -62,6 +69,7 @@ function Team({ team }: { team: string }) {
             {hasQuotas(report) && <QuotaCard report={report} />}
             <TableCard id="workloads" report={report} />
             <TableCard id="oversized" report={report} />
+            <TableCard id="tokens" report={report} />
             <TableCard id="users" report={report} />
             <TableCard id="months" report={report} />
             <Corrections report={report} />

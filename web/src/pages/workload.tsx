@@ -36,7 +36,14 @@ import {
 export const WorkloadPage = () => <WorkloadView key={`${param("cluster")}\n${param("team")}`} />;
 
 function WorkloadView() {
-  const labels = { cluster: param("cluster"), team: param("team"), workload: param("workload") };
+  // A team can have workloads of one name in several namespaces.
+  const namespace = ["", param("team")].includes(param("namespace")) ? {} : { namespace: param("namespace") };
+  const labels = {
+    cluster: param("cluster"),
+    team: param("team"),
+    workload: param("workload"),
+    ...namespace,
+  } as Labels;
   const window = useWindow();
   const load = useLoad((api) => loadWorkload(api, labels, window), [labels, window]);
   const owner = useLoad((api) => loadOwner(api, labels, window), [labels, window]);
