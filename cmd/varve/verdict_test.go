@@ -133,7 +133,8 @@ func TestVerdictCoversTheTimeOfAReportOnItsPeriod(t *testing.T) {
 	_, err := s.decide(from, to, declareFailure)
 	require.NoError(t, err)
 	s.settle()
-	teams, err := s.client("capacity", "--table=teams", fmt.Sprint("--start=", from.Unix()), fmt.Sprint("--end=", to.Unix()))
+	teams, err := s.client("capacity", "--table=teams",
+		fmt.Sprint("--start=", from.Unix()), fmt.Sprint("--end=", to.Unix()))
 	require.NoError(t, err)
 	require.Contains(t, teams, "\na,0,0,0,0,1,", "the whole hour is blocked")
 }

@@ -95,7 +95,8 @@ func (w wandering) asHead(path string) (code int, body string) {
 func TestDepartmentSeesNoTimeOfAnother(t *testing.T) {
 	t.Parallel()
 	var paths []string
-	for _, period := range []string{"range=2026-03", "range=2026-04", "start=2026-03-27&timezone=UTC", "range=30d&price=3"} {
+	periods := []string{"range=2026-03", "range=2026-04", "start=2026-03-27&timezone=UTC", "range=30d&price=3"}
+	for _, period := range periods {
 		paths = append(paths, RunsPath+"?"+period, "/?"+period, "/?format=text&"+period, "/?team=ants&"+period,
 			"/?team=secrett&"+period, "/?cluster=x&"+period, "/?department=none&"+period)
 		for _, id := range append(report.AllParts(), "growth", "focus", "runs", "purchase") {

@@ -160,7 +160,8 @@ func TestBillsOfOneDepartment(t *testing.T) {
 		}
 		require.Equal(t, []string{"research|26"}, c.rows(ofMarch+"departments&department=research", "department cost"))
 		require.Equal(t, []string{"|2"}, c.rows(ofMarch+"departments&department=none", "department cost"))
-		for department, want := range map[string]string{"products": "ants|5|0|0|products", "research": "ants|3|1|1|research"} {
+		rows := map[string]string{"products": "ants|5|0|0|products", "research": "ants|3|1|1|research"}
+		for department, want := range rows {
 			require.Equal(t, []string{want},
 				c.rows(ofMarch+"teams&team=ants&department="+department, "team busy blocked energy department"))
 		}

@@ -49,7 +49,8 @@ func TestPriceFile(t *testing.T) {
 
 func TestModelHasOneRuleInFilesAndFlags(t *testing.T) {
 	s := newStore(t)
-	for team, model := range map[string]string{"a": "NVIDIA-H100-80GB-HBM3", "b": "NVIDIA-H100-PCIe", "c": "NVIDIA-GH100"} {
+	models := map[string]string{"a": "NVIDIA-H100-80GB-HBM3", "b": "NVIDIA-H100-PCIe", "c": "NVIDIA-GH100"}
+	for team, model := range models {
 		s.book(0, 1, 1, "state=busy team="+team+" model="+model)
 	}
 	inFile, err := billing.ParsePriceFile([]byte(`

@@ -26,7 +26,8 @@ const (
 func (s *store) quotaHandler(file string, hours int) *Handler {
 	chart, err := org.Parse([]byte(file), time.UTC)
 	require.NoError(s.t, err)
-	h := s.handler(billing.Settings{Organization: chart, Currency: "EUR", Prices: billing.Prices{{PerHour: 2}}}, afterHours(hours))
+	settings := billing.Settings{Organization: chart, Currency: "EUR", Prices: billing.Prices{{PerHour: 2}}}
+	h := s.handler(settings, afterHours(hours))
 	h.source.Query = s.restrictedQuery
 	return h
 }

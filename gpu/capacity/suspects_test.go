@@ -33,7 +33,8 @@ func TestSuspects(t *testing.T) {
 	// unknown time without a failure, and an alert of severity info.
 	s.book(20, 21, 0.2, "node=rebooted state=unknown failure=20260330-200000-00000000")
 	s.fail(20, 21, "source=operator")
-	s.add(now, 1, "varve:gpu_fault_timestamp_seconds", "cluster", "dark", "node", "unmonitored", "uuid", "unmonitored0", "reason", "missing")
+	s.add(now, 1, "varve:gpu_fault_timestamp_seconds", "cluster", "dark", "node", "unmonitored",
+		"uuid", "unmonitored0", "reason", "missing")
 	s.add(now, 2, "varve:cluster_silent_nodes", "cluster", "dark")
 	s.book(0, 50, 1, "node=unmeasured uuid=unmeasured0 state=unknown")
 	s.add(now, 1, "ALERTS", "node", "misused", "alertname", "GPUApplicationError", "alertstate", "firing",

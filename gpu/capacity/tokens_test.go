@@ -42,7 +42,8 @@ func (d *servingDay) count(name string, perSecond float64, scraped ...tally.Span
 	series := promql.Series{Metric: ls}
 	for _, s := range scraped {
 		for at := s.Start; at.Before(s.End); at = at.Add(time.Minute) {
-			series.Floats = append(series.Floats, promql.FPoint{T: at.UnixMilli(), F: perSecond * at.Sub(wholeDay.Start).Seconds()})
+			total := perSecond * at.Sub(wholeDay.Start).Seconds()
+			series.Floats = append(series.Floats, promql.FPoint{T: at.UnixMilli(), F: total})
 		}
 		series.Floats = append(series.Floats, promql.FPoint{T: s.End.UnixMilli(), F: math.Float64frombits(value.StaleNaN)})
 	}
@@ -52,7 +53,8 @@ func (d *servingDay) count(name string, perSecond float64, scraped ...tally.Span
 // serve adds a pod with an engine. rates has its generated tokens, prompt tokens and, optionally, requests per second.
 func (d *servingDay) serve(engine, namespace, pod, model string, rates []float64, scraped ...tally.Span) {
 	d.pod(namespace, pod)
-	for i, metric := range []string{"generation_tokens_total", "prompt_tokens_total", "e2e_request_latency_seconds_count"} {
+	counters := []string{"generation_tokens_total", "prompt_tokens_total", "e2e_request_latency_seconds_count"}
+	for i, metric := range counters {
 		if i < len(rates) {
 			name := fmt.Sprintf(`%s:%s{namespace=%q, pod=%q, model_name=%q}`, engine, metric, namespace, pod, model)
 			d.count(name, rates[i], scraped...)

@@ -139,8 +139,9 @@ func (bk *Book) readOwed(
 	return d, nil
 }
 
-// billOf returns the month in which the ledger's entries at t are billed. A closed month keeps its bounds if the server's
-// zone changes, and its neighbors adapt. If March was closed in UTC, 00:30 on March 1 in Berlin is billed in February.
+// billOf returns the month in which the ledger's entries at t are billed. A closed month keeps its bounds if the
+// server's zone changes, and its neighbors adapt. If March was closed in UTC, 00:30 on March 1 in Berlin is billed in
+// February.
 func (bk *Book) billOf(t time.Time) bill {
 	t = t.In(bk.BillingZone())
 	b := bill{Month: t.Format(MonthFormat), Period: tally.MonthOf(t)}

@@ -354,8 +354,8 @@ func (bk Book) review(s *statement) []string {
 	}
 	total := fmt.Sprintf("Teams are charged %s %s for %.2f GPU-hours.",
 		money.Format(debts.BilledBy()[""]), s.Currency, hours)
-	return slices.Concat(DescribeDifferences(s.Checks), s.unowned, s.describeUnchecked(), bk.TariffOf(seconds).Notes(seconds),
-		describeUnlisted(unlisted), []string{total})
+	return slices.Concat(DescribeDifferences(s.Checks), s.unowned, s.describeUnchecked(),
+		bk.TariffOf(seconds).Notes(seconds), describeUnlisted(unlisted), []string{total})
 }
 
 // reopen returns the statement that withdraws the request's month. Without force, the ledger must still have all that

@@ -107,7 +107,8 @@ func (p *predictor) predict(index int) estimate {
 	misses = last(misses, fitDays) // A site changes, and its errors grow with its size.
 	peak, margin := p.line().at(index), slices.Max(misses)
 	return estimate{
-		peak: Range{peak, max(0, peak-margin), peak + margin}, meanError: tally.Mean(misses), trials: len(misses), triedDays: tried,
+		peak:      Range{peak, max(0, peak-margin), peak + margin},
+		meanError: tally.Mean(misses), trials: len(misses), triedDays: tried,
 	}
 }
 

@@ -46,7 +46,8 @@ var failureDataOf = shared(func(r *reader) failureData {
 
 		// Each state comes from the smallest metric that has the labels for it.
 		readLosses := func(metric, by string, matchers ...string) {
-			expr := book.SumOver(metric, time.Hour, strings.Fields("failure cluster namespace model state team "+by), matchers...)
+			names := strings.Fields("failure cluster namespace model state team " + by)
+			expr := book.SumOver(metric, time.Hour, names, matchers...)
 			rd.StartTimeline(d.losses, expr, book.Span().EveryHour())
 		}
 		// The table of GPUs needs all unhealthy time, even without an ID.

@@ -62,7 +62,9 @@ func workloads(r *reader) *table.Table {
 
 	t := tableOfWorkloads(used, readUsage(r, workloadUsage, tally.ByWorkload, named...))
 	t = readJobNames(r, r.book.Span(), named...).addColumn(t)
-	t = t.With(labelColumns("user")[0], func(row []any) any { return used.groups[keyOf(t, row, tally.ByWorkload)].List("user") })
+	t = t.With(labelColumns("user")[0], func(row []any) any {
+		return used.groups[keyOf(t, row, tally.ByWorkload)].List("user")
+	})
 	t.TotalRows = count
 	return t
 }

@@ -95,7 +95,8 @@ func Build(ctx context.Context, source billing.Source, req Request) (*Report, er
 		Currency: book.Currency, IsEstimate: book.IsEstimate, AsOf: book.AsOf.Truncate(time.Second),
 		ProvisionalFrom: book.FirstProvisional(book.Start, book.End),
 		// JSON would show nil as null.
-		Findings: []Finding{}, Summary: []Figure{}, Tables: []*table.Table{}, Forecasts: []demand.Forecast{}, Notes: []string{},
+		Findings: []Finding{}, Summary: []Figure{}, Tables: []*table.Table{}, Forecasts: []demand.Forecast{},
+		Notes: []string{},
 	}
 	if book.LastMonth == "" {
 		report.Month = book.Month

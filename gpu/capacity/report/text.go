@@ -101,7 +101,8 @@ func (w *textWriter) figures(figures []Figure) {
 		}
 		w.out.Section("")
 		w.out.Table(t)
-		w.out.Paragraph("", "The busy share leaves out unknown time. The wasted share is that of the time that teams pay for.")
+		w.out.Paragraph("",
+			"The busy share leaves out unknown time. The wasted share is that of the time that teams pay for.")
 	}
 	for _, f := range figures {
 		w.query(f.Title, f.Query)

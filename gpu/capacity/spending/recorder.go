@@ -21,8 +21,8 @@ import (
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
-// Recorder turns budgets, bills and the costs of tokens into the samples that the ruler records each hour. A sample equals the report of its
-// time. All that the recorder remembers is in earlier samples.
+// Recorder turns budgets, bills and the costs of tokens into the samples that the ruler records each hour. A sample
+// equals the report of its time. All that the recorder remembers is in earlier samples.
 type Recorder struct{ source billing.Source }
 
 // NewRecorder returns a recorder for the tenants of the contexts that it gets.
