@@ -22,6 +22,8 @@ type capacityCommand struct {
 	End     time.Time     `format:"2006-01-02" default:"2026-10-01" help:"Day at whose start the ledger ends."`
 	Timeout time.Duration `default:"10m" help:"Maximum duration of a request."`
 
+	Tables []string `default:"teams,users,workloads,goodput,failures,offenders" help:"Tables to measure alone."`
+
 	JobsRounds  int `help:"Compare the Jobs page with the report instead, in this many alternating rounds."`
 	BudgetTeams int `help:"Measure the budgets of this many teams instead, on a ledger of only the sums by team."`
 }
@@ -134,11 +136,16 @@ func (c *capacityCommand) requests() []request {
 	states := query{Name: "Fleet page, GPUs by state over 30 days", Kind: "panel"}
 	// GPU-seconds divided by the seconds that the ledger covers give the average number of GPUs.
 	states.Query = sum("state", teamSeconds) + " / on () group_left () " + sum("", recordedSeconds)
-	return []request{
+	requests := []request{
+		report("First screen", "parts", "findings,summary,forecasts,periods,departments,teams"),
 		report("Report", "timezone", "UTC"),
 		report("Report of one team", "team", ledgerTeam(0)),
 		states.bind(dashboard{end: c.End, length: 30 * dayLength, step: time.Hour}),
 	}
+	for _, id := range c.Tables {
+		requests = append(requests, report("Table "+id, "table", id))
+	}
+	return requests
 }
 
 func (c *capacityCommand) start(ctx context.Context, t *target, args ...string) (*store, error) {
@@ -166,7 +173,7 @@ func (c *capacityCommand) measure(
 		err = checkRuns(body)
 	case req.params.Get("table") == "budgets":
 		err = c.checkBudgets(body)
-	case req.path == capacityPath && !req.params.Has("team"):
+	case req.path == capacityPath && !req.params.Has("team") && !req.params.Has("table"):
 		err = c.checkHours(body)
 	}
 	u, usageErr := s.usage()
