@@ -145,6 +145,8 @@ teams:
   - {from: 2026-01-01, team: joins, department: products, budget: 900, per: month}
   - {from: 2026-03-05, team: joins, department: research}
   - {from: 2026-01-01, team: other, department: sales, budget: 900, per: month}
+  - {from: 2026-01-01, team: leaves, department: research, budget: 900, per: month}
+  - {from: 2026-03-20, team: leaves, department: sales, budget: 5000, per: month}
 departments:
   - {from: 2026-01-01, department: research, budget: 9000, per: month}`)
 	for _, team := range []string{"stays", "joins", "other"} {
@@ -153,12 +155,26 @@ departments:
 	s.run("01-01", "03-10")
 	w := wandering{company: &company{store: s.store, server: s.handler(s.settings, s.now)}}
 	_, body := w.asHead("/?table=budgets&format=csv&notes=true")
-	require.Regexp(t, `^\["The budget and the projection of the team joins are hidden[^"]*"\]\ndepartment.*\n`+
+	require.Regexp(t, `^\["The budget and the projection of the team joins are hidden[^"]*",`+
+		`"[^"]* team leaves are hidden[^"]*"\]\ndepartment.*\n`+
 		`research,,2026-03,EUR,unknown,,9000,336,8664,,,,,,it reads days .*\n`+
 		`research,stays,2026-03,EUR,on track,,900,216,684,744,.*\n$`, body)
 
 	for _, params := range []string{"table=failures", "table=budgets&department=sales", "table=purchase"} {
 		code, _ := w.asHead("/?" + params)
 		require.Equal(t, http.StatusForbidden, code, params)
+	}
+	code, body := w.asHead("/?parts=quotas&parts=forecasts")
+	require.Equal(t, http.StatusBadRequest, code)
+	require.Contains(t, body, "these parts cannot be limited to a department: quotas, forecasts")
+}
+
+func TestTokenOfAnUnknownDepartmentIsRefused(t *testing.T) {
+	w := wandering{company: newCompany(t, 2, "teams: [{from: 2026-01-01, team: ants, department: secret}]")}
+	for _, path := range []string{"/?table=focus&format=csv", RunsPath} {
+		code, body := w.asHead(path)
+		require.Equal(t, http.StatusBadRequest, code)
+		require.Contains(t, body, "which the organization file lacks")
+		require.NotContains(t, body, "secret")
 	}
 }

@@ -229,7 +229,7 @@ func TestForecastOfEachModel(t *testing.T) {
 		runsOut[f.Model] = f.Trend.RunsOut
 	}
 	// The demand for H100s equals the number of the day, so it exceeds the 40 in the middle of the week from day 38.
-	require.Equal(t, map[string]string{"": "", "A100": "", "H100": "2026-05-07"}, runsOut)
+	require.Equal(t, map[string]string{"": "2026-05-07", "A100": "", "H100": "2026-05-07"}, runsOut)
 }
 
 func TestExportsAreComplete(t *testing.T) {

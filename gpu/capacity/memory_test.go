@@ -10,6 +10,7 @@ import (
 	"net/http/httptest"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -76,4 +77,33 @@ func TestExportThatFailsMidwayIsNotWhole(t *testing.T) {
 		require.ErrorIs(t, err, io.ErrUnexpectedEOF, protocol)
 		require.Contains(t, string(body), "BilledCost")
 	}
+}
+
+func TestMemoryOfBillsDoesNotGrowWithTheirAge(t *testing.T) {
+	const months, teams = 30, 50
+	c := newCompany(t, 2, "")
+	for month := range months {
+		hour := int(time.Date(2026, time.Month(4+month), 15, 0, 0, 0, 0, time.UTC).Sub(monday).Hours())
+		for team := range teams {
+			c.during(hour, hour+1, 3600, ledger.TeamSeconds, fmt.Sprintf("team=t%d state=busy", team))
+		}
+		c.during(hour, hour+1, teams*3600, ledger.TotalSeconds, "")
+	}
+	c.server.source.Now = func() time.Time { return monday.AddDate(3, 0, 0) }
+	pool := budget.NewPool(1 << 30)
+	c.server.memory = Memory{Pool: pool, Limit: 1 << 30}
+	peakOf := func(path string) int64 {
+		pool.ResetPeak()
+		c.post(path, http.StatusOK)
+		return pool.ResetPeak()
+	}
+	var closings, exports []int64
+	for month := range months {
+		name := time.Date(2026, time.Month(4+month), 1, 0, 0, 0, 0, time.UTC).Format(billing.MonthFormat)
+		closings = append(closings, peakOf(ClosePath+"?month="+name))
+		exports = append(exports, peakOf("/?range=2026-04&table=focus&format=csv"))
+	}
+	require.InEpsilon(t, closings[13], closings[months-1], 0.1)
+	require.InEpsilon(t, exports[1], exports[months-1], 0.1)
+	require.Equal(t, []string{"t0|2"}, c.rows("range=2026-04&table=teams&team=t0", "team cost"))
 }

@@ -1,12 +1,14 @@
 package capacity
 
 import (
+	"net/http"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/varvedb/varve/gpu/capacity/billing"
+	"github.com/varvedb/varve/gpu/ledger"
 )
 
 func TestPriceFile(t *testing.T) {
@@ -64,4 +66,28 @@ func TestModelHasOneRuleInFilesAndFlags(t *testing.T) {
 		report := fetchData[Report](t, s.handler(billing.Settings{Prices: prices}, afterHours(2)), "/?table=teams")
 		require.Equal(t, []string{"a | 2.5", "b | 2", "c | 1"}, report.lines("teams", "team cost"))
 	}
+}
+
+func TestPricesThatTieAreNamed(t *testing.T) {
+	c := newCompany(t, 1, "")
+	c.book(0, 1, 1, "team=a state=busy model=NVIDIA-H100-PCIe")
+	c.during(0, 1, 3600, ledger.TotalSeconds, "")
+	setPrices := func(texts ...string) {
+		prices, err := billing.ParsePrices(texts)
+		require.NoError(t, err)
+		c.server.source.Settings().Prices = prices
+		c.server = c.handler(*c.server.source.Settings(), monday.AddDate(0, 3, 0))
+		c.server.source.Reload = func() error { return nil }
+	}
+	const tie = `prices of \"H100\" and \"PCIe\" both fit`
+	setPrices("H100=2", "PCIe=3")
+	require.Contains(t, c.post("/?"+ofMarch+"teams", http.StatusOK), tie)
+	require.Contains(t, c.post(ClosePath+"?month=2026-03&force=true", http.StatusBadRequest), tie)
+	setPrices("H100=2", "PCIe=3", "H100 PCIe=4")
+	require.Contains(t, c.post(ClosePath+"?month=2026-03", http.StatusOK), "charged 4.00 EUR")
+
+	_, err := billing.ParsePriceFile([]byte(`
+- {from: 2026-01-01, model: H100, price: 2}
+- {from: 2026-01-01, model: h100, price: 3}`), time.UTC)
+	require.ErrorContains(t, err, "lines 2 and 3 have the same")
 }

@@ -310,4 +310,5 @@ func TestFullClusterWithoutAQueueHasRunOut(t *testing.T) {
 	h := newPlanner(t, func(int, int) gpusByState { return gpusByState{"H100 busy": 1} })
 	require.Contains(t, fetchData[Report](t, h, "/?parts=forecasts").Forecasts[0].Summary,
 		"Capacity has run out. Peak demand is 1 GPU against a capacity of 1.")
+	require.Contains(t, fetchData[Report](t, h, "/?table=purchase").Purchase.Summary, "Capacity has run out today")
 }

@@ -132,7 +132,7 @@ func (r *request) parseFormat(params url.Values) error {
 	}
 	r.text = report.TextOptions{Width: width, ShowsQueries: showsQueries, Table: req.Table}
 
-	for part := range strings.SplitSeq(params.Get("parts"), ",") {
+	for part := range strings.SplitSeq(strings.Join(params["parts"], ","), ",") {
 		if part = strings.TrimSpace(part); slices.Contains(report.AllParts(), part) {
 			req.Parts = append(req.Parts, part)
 		} else if part != "" {
@@ -211,7 +211,7 @@ func (r *request) confine(p *auth.Principal) error {
 	case book.Department != "" && book.Department != p.Department:
 		return httpapi.Forbidden.Errorf("credential %q is for the department %q", p.Name, p.Department)
 	case !r.report.Table.Takes("department"):
-		return httpapi.Forbidden.Errorf("credential %q is for a department, and the table %s is not known by department",
+		return httpapi.Forbidden.Errorf("credential %q is for a department, and the table %s is of the whole fleet",
 			p.Name, r.report.Table.ID)
 	}
 	book.Confine(p.Department)

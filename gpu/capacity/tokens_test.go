@@ -37,13 +37,16 @@ func (d *servingDay) pod(namespace, name string) {
 
 // count adds a counter that rises by an amount each second, but is scraped only during some spans.
 func (d *servingDay) count(name string, perSecond float64, scraped ...tally.Span) {
+	d.countBy(name, func(at time.Time) float64 { return perSecond * at.Sub(wholeDay.Start).Seconds() }, scraped...)
+}
+
+func (d *servingDay) countBy(name string, total func(at time.Time) float64, scraped ...tally.Span) {
 	ls, err := parser.NewParser(parser.Options{}).ParseMetric(name)
 	require.NoError(d.t, err)
 	series := promql.Series{Metric: ls}
 	for _, s := range scraped {
 		for at := s.Start; at.Before(s.End); at = at.Add(time.Minute) {
-			total := perSecond * at.Sub(wholeDay.Start).Seconds()
-			series.Floats = append(series.Floats, promql.FPoint{T: at.UnixMilli(), F: total})
+			series.Floats = append(series.Floats, promql.FPoint{T: at.UnixMilli(), F: total(at)})
 		}
 		series.Floats = append(series.Floats, promql.FPoint{T: s.End.UnixMilli(), F: math.Float64frombits(value.StaleNaN)})
 	}
@@ -111,6 +114,54 @@ func TestCostOfServedModels(t *testing.T) {
 	}
 }
 
+// One request an hour, whose prompt the two pools count in different steps.
+func TestSparseRequestsCountOnce(t *testing.T) {
+	t.Parallel()
+	d := &servingDay{store: newStore(t)}
+	for pod, s := range map[string]struct{ minute, generated float64 }{"p-0": {10, 1}, "d-0": {40, 500}} {
+		d.pod("prod", pod)
+		for metric, each := range map[string]float64{
+			"generation_tokens_total": s.generated, "prompt_tokens_total": 1000, "e2e_request_latency_seconds_count": 1,
+		} {
+			d.countBy(fmt.Sprintf(`vllm:%s{namespace="prod", pod=%q, model_name="m"}`, metric, pod), func(at time.Time) float64 {
+				return each * math.Floor(at.Sub(monday).Hours()+2-s.minute/60)
+			}, wholeDay)
+		}
+	}
+	require.Equal(t, []string{"0.012|0.024"}, d.rows(d.handler(), "tokens promptTokens"))
+}
+
+func TestNegativeCountLeavesItsTimeUncounted(t *testing.T) {
+	t.Parallel()
+	d := &servingDay{store: newStore(t)}
+	d.pod("prod", "chat-0")
+	d.countBy(`vllm:generation_tokens_total{namespace="prod", pod="chat-0", model_name="m"}`, func(at time.Time) float64 {
+		if at.Hour()%12 == 3 {
+			return -1
+		}
+		return 1000 * at.Sub(wholeDay.Start).Seconds()
+	}, wholeDay)
+	require.Equal(t, []string{"1.5|"}, d.rows(d.handler(), "costPerMillion costPerMillionOfAll"))
+}
+
+// The two pools cost 3.00 for each million generated tokens, whichever of them is not scraped from 6:00 to 18:00.
+func TestDisaggregatedModelWithALostTarget(t *testing.T) {
+	t.Parallel()
+	d := &servingDay{store: newStore(t)}
+	always, withGap := []tally.Span{wholeDay}, []tally.Span{minutes(-10, 6*60+1), minutes(18*60, 24*60+1)}
+	for namespace, scraped := range map[string]struct{ prefill, decode []tally.Span }{
+		"decode-lost": {always, withGap}, "prefill-lost": {withGap, always}, "prefill-never": {nil, always},
+	} {
+		d.serve("vllm", namespace, "m-prefill-0", "m", []float64{2, 5000, 2}, scraped.prefill...)
+		d.serve("vllm", namespace, "m-decode-0", "m", []float64{1000, 5000, 2}, scraped.decode...)
+	}
+	h := d.handler()
+	require.Equal(t, []string{"decode-lost|3|0.5|0.25", "prefill-lost|3|0.5|0.25", "prefill-never|1.5|0.25|0"},
+		d.rows(h, "namespace costPerMillion costPerMillionOfAll uncountedRatio"))
+	require.Contains(t, fetchData[Report](t, h, tokensOfMonday).Notes, "No tokens were counted for m-prefill. "+
+		"If that is a pool of m, the model's costs are wrong until the pool is scraped.")
+}
+
 func TestShapesOfServices(t *testing.T) {
 	t.Parallel()
 	d := &servingDay{store: newStore(t)}
@@ -138,6 +189,6 @@ func TestShapesOfServices(t *testing.T) {
 
 	require.Equal(t, []string{
 		"canary|1.5|0.75|0", "group|3|3|0", "no-requests|3|1|0", "one-token|150|1.5|0", "two-models|0.75|0.75|0",
-		"two-models|3|3|0", "unscraped|1.5|1.5|0.5",
+		"two-models|3||0", "unscraped|1.5|1.5|0.5",
 	}, d.rows(d.handler(), "namespace costPerMillion costPerMillionOfAll uncountedRatio"))
 }

@@ -125,7 +125,7 @@ func (r *spendRecorder) record(ctx context.Context, attempt *spendAttempt) error
 	}
 	defer release()
 
-	var billsErr error
+	var othersErr error
 	if attempt.unwritten == nil {
 		isRecorded, err := r.samples.HasSamples(ctx, attempt.hour)
 		if err != nil || isRecorded {
@@ -136,20 +136,16 @@ func (r *spendRecorder) record(ctx context.Context, attempt *spendAttempt) error
 		if err != nil {
 			return err
 		}
-		costs, err := r.samples.TokenSamples(ctx, attempt.hour)
-		if err != nil {
-			return err
-		}
-		// The next hour makes up for a missing bill, but not for missing accounts.
-		var bills promql.Matrix
-		bills, billsErr = r.samples.BillSamples(ctx, attempt.hour)
-		attempt.unwritten = slices.Concat(accounts, costs, bills)
+		// Budgets alert on the accounts, so no other failure may hold them up. The next hour makes up for a missing bill.
+		costs, costsErr := r.samples.TokenSamples(ctx, attempt.hour)
+		bills, billsErr := r.samples.BillSamples(ctx, attempt.hour)
+		attempt.unwritten, othersErr = slices.Concat(accounts, costs, bills), errors.Join(costsErr, billsErr)
 	}
 	if len(attempt.unwritten) > 0 {
 		if err := r.host.WriteResults(ctx, attempt.unwritten); err != nil {
-			return errors.Join(err, billsErr)
+			return errors.Join(err, othersErr)
 		}
 	}
 	attempt.unwritten, attempt.isDone = nil, true
-	return billsErr
+	return othersErr
 }

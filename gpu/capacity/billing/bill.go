@@ -24,7 +24,7 @@ type Totals struct {
 // Draft returns the totals of the statement that Close would store without force, or nil if Close would refuse.
 func (bk *Book) Draft(ctx context.Context, bkt objstore.Bucket, query rules.QueryFunc) (_ *Totals, err error) {
 	j := journal{bucket: bkt, tenant: bk.Tenant}
-	if bk.statements, err = j.load(ctx, tally.Span{End: bk.End}); err != nil {
+	if bk.statements, err = j.load(ctx, bk.aroundMonth()); err != nil {
 		return nil, err
 	}
 	s, err := bk.close(ctx, query, false)

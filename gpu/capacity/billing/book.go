@@ -125,10 +125,16 @@ func (bk *Book) Reopen(ctx context.Context, bkt objstore.Bucket, query rules.Que
 	return bk.change(ctx, bkt, func() (*statement, error) { return bk.reopen(ctx, query, force) })
 }
 
-// change loads all statements that are in force, and appends the one that draft returns.
+// aroundMonth returns a span with both ends of the book's month, in whichever time zone it is closed. The statements of
+// that span suffice to close or reopen the month.
+func (bk *Book) aroundMonth() tally.Span {
+	return tally.Span{Start: bk.Start.AddDate(0, 0, -15), End: bk.End.AddDate(0, 0, 15)}
+}
+
+// change loads the statements around the book's month, and appends the one that draft returns.
 func (bk *Book) change(ctx context.Context, bkt objstore.Bucket, draft func() (*statement, error)) (*Receipt, error) {
 	j := journal{bucket: bkt, tenant: bk.Tenant}
-	inForce, err := j.load(ctx, tally.Span{End: bk.End})
+	inForce, err := j.load(ctx, bk.aroundMonth())
 	if err != nil {
 		return nil, err
 	}

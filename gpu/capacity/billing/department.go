@@ -27,6 +27,14 @@ func (bk *Book) Confine(department string) {
 	bk.Department, bk.IsConfined, bk.Restriction = department, true, fmt.Sprintf("the department %q", department)
 }
 
+// Disclose returns what the credential may read of some warnings of queries, which can name any team's series.
+func (bk *Book) Disclose(warnings []string) []string {
+	if bk.IsConfined && len(warnings) > 0 {
+		return []string{"A query gave a warning, so the figures may be incomplete. An operator's report shows it."}
+	}
+	return warnings
+}
+
 // Parts returns the scopes that together have the book's time in a span. Each has the teams that belong to the
 // department for the same unbroken time. The statements of the span must have been loaded.
 func (bk *Book) Parts(of tally.Span) (parts []tally.Scope) {
@@ -133,8 +141,8 @@ func (bk *Book) CheckDepartment() error {
 	if !bk.IsOrganized() {
 		return series.Errorf(series.Invalid, "a department needs entries for this tenant in --capacity.organization-file")
 	}
-	// A restricted credential may not learn which departments exist.
-	if bk.Department == NoDepartment || bk.Restriction != "" {
+	// A credential with matchers may not learn which departments exist.
+	if hasMatchers := bk.Restriction != "" && !bk.IsConfined; hasMatchers || bk.Department == NoDepartment {
 		return nil
 	}
 	known := bk.DepartmentsAt(bk.Now)
@@ -150,6 +158,10 @@ func (bk *Book) CheckDepartment() error {
 	}
 	if _, isKnown := known[bk.Department]; isKnown {
 		return nil
+	}
+	if bk.IsConfined {
+		return series.Errorf(series.Invalid, "this credential is for the department %.80q, which the organization file "+
+			"lacks", bk.Department)
 	}
 	delete(known, "")
 	return series.Errorf(series.Invalid, "the organization file has no department %.80q, but only %q",

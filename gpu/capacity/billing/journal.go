@@ -17,6 +17,7 @@ import (
 
 	"github.com/varvedb/varve/gpu/capacity/tally"
 	"github.com/varvedb/varve/pkg/bucket"
+	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/format"
 	"github.com/varvedb/varve/pkg/series"
 )
@@ -40,7 +41,8 @@ func (j *journal) copyName(number int) string {
 
 // load returns the statements in force that a range needs, oldest first: the last one, and all that end after the
 // range starts. Corrections are billed in the first open month, so a range that includes the start of that month also
-// needs the last correctedMonths statements.
+// needs the last correctedMonths statements. The days of those that are only passed on the way to an old range lose
+// their lines, so that memory does not grow with the range's age. An empty range passes none.
 func (j *journal) load(ctx context.Context, of tally.Span) (statements []*statement, _ error) {
 	names, err := bucket.List(bucket.WithoutCache(ctx), j.bucket, path.Dir(j.name(0))+"/")
 	if err != nil {
@@ -65,8 +67,11 @@ func (j *journal) load(ctx context.Context, of tally.Span) (statements []*statem
 		case withdrawn > 0:
 			withdrawn--
 		default:
-			if err := tally.Hold(ctx, s.countLines()*tally.AmountBytes); err != nil {
-				return nil, err
+			if isPassed := of.Length() > 0 && !s.Start.Before(of.End); isPassed {
+				s.dropLinesOfDays()
+			}
+			if err := budget.FromContext(ctx).Reserve(s.size()); err != nil {
+				return nil, fmt.Errorf("the statements since %s do not fit: %w", s.Month, err)
 			}
 			statements = slices.Insert(statements, 0, s)
 		}

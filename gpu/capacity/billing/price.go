@@ -56,7 +56,7 @@ func ParsePriceFile(content []byte, location *time.Location) (prices Prices, _ e
 			return nil, fmt.Errorf("line %d: %w", line, err)
 		}
 		prices = append(prices, p)
-		p.PerHour = 0
+		p.PerHour, p.Model = 0, tally.Words(p.Model)
 		if first, repeated := lines[p]; repeated {
 			return nil, fmt.Errorf("lines %d and %d have the same date, tenant, cluster and model", first, line)
 		}
@@ -134,14 +134,14 @@ func ParsePrices(texts []string) (prices Prices, _ error) {
 	return prices, nil
 }
 
-// ParsePrice reads a finite number that is not negative.
+// ParsePrice reads a number that is not negative, and small enough for its sums to be finite.
 func ParsePrice(text string) (float64, error) {
 	v, err := input.Decimal(text)
 	if err != nil {
 		return 0, fmt.Errorf("a price must be a plain number: %w", err)
 	}
-	if v < 0 {
-		return 0, fmt.Errorf("a price must be 0 or more, got %q", text)
+	if v < 0 || v > 1e12 {
+		return 0, fmt.Errorf("a price must be 0 or more, and at most 10^12, got %q", text)
 	}
 	return v, nil
 }

@@ -64,7 +64,7 @@ func TestPriceListFindsTheFirstMatch(t *testing.T) {
 			i := slices.IndexFunc(prices, func(p Price) bool { return !p.From.After(at) && p.covers(of) })
 			got, ok := list.find(of, at)
 			require.Equal(t, i >= 0, ok)
-			require.True(t, !ok || got == prices[i])
+			require.True(t, !ok || got.Price == prices[i])
 		}
 	}
 }

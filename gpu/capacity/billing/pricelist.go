@@ -19,7 +19,13 @@ type PriceList struct {
 
 	mu sync.Mutex
 	// byProduct has the prices that apply to a product at some time, the latest first.
-	byProduct map[Product]Prices
+	byProduct map[Product][]choice
+}
+
+// choice is a price that applies. rival is another with the same precedence and another amount, or nil.
+type choice struct {
+	Price
+	rival *Price
 }
 
 // NewPriceList returns nil if there are no prices.
@@ -31,7 +37,7 @@ func NewPriceList(all Prices) *PriceList {
 	for _, p := range all {
 		dates[p.From.Unix()] = p.From
 	}
-	return &PriceList{all: all, dates: slices.Collect(maps.Values(dates)), byProduct: map[Product]Prices{}}
+	return &PriceList{all: all, dates: slices.Collect(maps.Values(dates)), byProduct: map[Product][]choice{}}
 }
 
 // All returns the prices in the order of precedence.
@@ -50,19 +56,19 @@ func (l *PriceList) changes() []time.Time {
 }
 
 // find returns the first price that covers a product at a time.
-func (l *PriceList) find(of Product, at time.Time) (_ Price, ok bool) {
+func (l *PriceList) find(of Product, at time.Time) (_ choice, ok bool) {
 	if l == nil {
-		return Price{}, false
+		return choice{}, false
 	}
 	prices := l.of(of)
 	i := sort.Search(len(prices), func(i int) bool { return !prices[i].From.After(at) })
 	if i == len(prices) {
-		return Price{}, false
+		return choice{}, false
 	}
 	return prices[i], true
 }
 
-func (l *PriceList) of(product Product) Prices {
+func (l *PriceList) of(product Product) []choice {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	prices, isKnown := l.byProduct[product]
@@ -76,9 +82,12 @@ func (l *PriceList) of(product Product) Prices {
 			isCovered[subject] = p.covers(product)
 		}
 		// A price applies only until one that takes precedence begins.
-		beginsEarlier := len(prices) == 0 || p.From.Before(prices[len(prices)-1].From)
-		if beginsEarlier && isCovered[subject] {
-			prices = append(prices, p)
+		switch last := len(prices) - 1; {
+		case !isCovered[subject]:
+		case last < 0 || p.From.Before(prices[last].From):
+			prices = append(prices, choice{Price: p})
+		case p.From.Equal(prices[last].From) && p.PerHour != prices[last].PerHour && byPrecedence(p, prices[last].Price) == 0:
+			prices[last].rival = new(p)
 		}
 	}
 	l.byProduct[product] = prices
@@ -87,15 +96,15 @@ func (l *PriceList) of(product Product) Prices {
 
 // priceOf returns the price of a product at a time. Without one, PerHour is NaN, which makes every sum with it
 // undefined too.
-func (bk *Book) priceOf(of Product, at time.Time) Price {
+func (bk *Book) priceOf(of Product, at time.Time) choice {
 	if bk.isWaived(of, at) {
-		return Price{Model: of.model}
+		return choice{Price: Price{Model: of.model}}
 	}
 	return bk.listedPriceOf(of, at)
 }
 
 // listedPriceOf prefers the prices in a statement, the stored bill of a closed month.
-func (bk *Book) listedPriceOf(of Product, at time.Time) Price {
+func (bk *Book) listedPriceOf(of Product, at time.Time) choice {
 	for _, s := range bk.statements {
 		if s.Has(at) && s.Currency == bk.Currency {
 			if p, ok := s.priceList.find(of, at); ok {
@@ -106,7 +115,7 @@ func (bk *Book) listedPriceOf(of Product, at time.Time) Price {
 	if p, ok := bk.Prices.find(of, at); ok {
 		return p
 	}
-	return Price{PerHour: math.NaN()}
+	return choice{Price: Price{PerHour: math.NaN()}}
 }
 
 // PerHour returns the price of a GPU-hour of a product at a time, or NaN if it has none.

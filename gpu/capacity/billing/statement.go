@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 	"time"
+	"unsafe"
 
 	"github.com/varvedb/varve/gpu/capacity/money"
 	"github.com/varvedb/varve/gpu/capacity/tally"
@@ -59,11 +60,18 @@ const (
 	Tolerance = 0.5
 )
 
-func (s *statement) countLines() (n int) {
+// size estimates the memory of a statement. Its lines share their labels.
+func (s *statement) size() (bytes int64) {
 	for _, day := range slices.Concat(s.Days, s.Corrections) {
-		n += len(day.Lines)
+		bytes += int64(len(day.Lines)) * int64(unsafe.Sizeof(lineItem{}))
 	}
-	return n
+	return bytes
+}
+
+func (s *statement) dropLinesOfDays() {
+	for i := range s.Days {
+		s.Days[i].Lines = nil
+	}
 }
 
 type billedDay struct {
@@ -274,6 +282,9 @@ func (bk Book) close(ctx context.Context, query rules.QueryFunc, force bool) (*s
 		}
 		s.Notes = append(s.Notes, "Over 1% of a cluster's allocated or busy time had no owner, so bills may be too low.")
 	}
+	if ties := bk.tariffOfDays(days).describeTies(); len(ties) > 0 {
+		return nil, s.refuse("%s", ties[0])
+	}
 	if bk.hasWaived(days) {
 		if !force {
 			return nil, series.Errorf(series.Invalid, "cannot close %s without --force: %s", s.Month, waivedNote)
@@ -305,6 +316,19 @@ func (bk Book) close(ctx context.Context, query rules.QueryFunc, force bool) (*s
 		}
 	}
 	return s, nil
+}
+
+func (bk *Book) tariffOfDays(days []billedDay) Tariff {
+	var products []Product
+	reader := bk.newLineReader(nil)
+	for _, day := range days {
+		for _, of := range productsOf(reader.visible(day.Lines)) {
+			if !slices.Contains(products, of) {
+				products = append(products, of)
+			}
+		}
+	}
+	return bk.tariff(products)
 }
 
 // countHours returns the numbers of hours in which the ledger has any step, and in which it has none.

@@ -130,6 +130,19 @@ func (t Tariff) Describe() string {
 	return "Prices: " + strings.Join(parts, ", ")
 }
 
+// describeTies names the prices between which no rule decides.
+func (t Tariff) describeTies() (notes []string) {
+	for _, of := range t.products {
+		for _, s := range t.Spans {
+			if p := t.book.priceOf(of, s.Start); p.rival != nil {
+				notes = append(notes, cliutil.Printable(fmt.Sprintf("The prices of %q and %q both fit the %s, and the first "+
+					"is used. Add one that has more words of the model's name.", p.Model, p.rival.Model, of)))
+			}
+		}
+	}
+	return slices.Compact(notes)
+}
+
 // NoPriceNote is for a book without any price.
 const NoPriceNote = "There are no costs, because no price is set. Give one, or start Varve with --capacity.price."
 
@@ -139,6 +152,7 @@ func (t Tariff) Notes(seconds tally.Amounts) (notes []string) {
 	if !bk.IsPriced() {
 		return []string{NoPriceNote}
 	}
+	notes = t.describeTies()
 	unpriced := slices.DeleteFunc(slices.Clone(seconds), func(x tally.Amount) bool { return !math.IsNaN(x.Price) })
 	for _, of := range productsOf(unpriced) {
 		notes = append(notes, fmt.Sprintf("The %s has no price for some or all of this time, so costs that include it "+

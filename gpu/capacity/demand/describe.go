@@ -49,7 +49,7 @@ func (r Range) inGPUs() string {
 }
 
 // summarize states the totals of the lines that have a plan. runsOut is the first date on which any lacks GPUs.
-func (p *Plan) summarize(currency, runsOut string) string {
+func (p *Plan) summarize(currency, runsOut, now string) string {
 	planned := slices.DeleteFunc(slices.Clone(p.Lines), func(l Line) bool { return math.IsNaN(l.Needed.Value) })
 	today, lean := totalOf(planned, true), totalOf(planned, false)
 	unit := currency
@@ -63,7 +63,11 @@ func (p *Plan) summarize(currency, runsOut string) string {
 	} else {
 		summary += fmt.Sprintf(". Without waste, buy %s.", lean.order(unit))
 	}
-	if runsOut > p.Date && runsOut != never && today.buy.Value == 0 {
+	switch {
+	case today.buy.Value > 0 || runsOut == never:
+	case runsOut == now:
+		summary += " Capacity has run out today, though."
+	default:
 		summary += " Capacity runs out around " + runsOut + "."
 	}
 	if slices.ContainsFunc(planned, func(l Line) bool { return l.IsLowerBound }) {

@@ -1,6 +1,7 @@
 package demand
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"math"
@@ -48,8 +49,8 @@ type Trend struct {
 	PerDay float64 `json:"perDay"`
 	// Capacity is the part of the owned GPUs that is usually available.
 	Capacity float64 `json:"capacity"`
-	// RunsOut is the first date for which a plan buys GPUs, or empty if there is none within two years. Earliest and
-	// Latest are those for the high and the low end of the plan.
+	// RunsOut is the first date for which a plan buys GPUs, or empty if there is none within two years. It is today if
+	// all GPUs are in use. Earliest and Latest are those for the high and the low end of the plan.
 	RunsOut   string `json:"runsOut,omitempty"`
 	Earliest  string `json:"earliest,omitempty"`
 	Latest    string `json:"latest,omitempty"`
@@ -71,20 +72,34 @@ func (h *History) Forecasts() []Forecast {
 	for _, name := range slices.Sorted(maps.Keys(byCluster)) {
 		models := byCluster[name]
 		if len(models) == 1 {
-			forecasts = append(forecasts, h.forecast(models[0], ""))
+			forecasts = append(forecasts, h.forecast(models[0], "", nil))
 			continue
 		}
-		forecasts = append(forecasts, h.forecast(h.clusters[name].outlook(models[0].today, defaultShare), ""))
+		var ofModels []Forecast
 		for _, o := range models {
-			if model := o.sample.Get("model"); model != "" {
-				forecasts = append(forecasts, h.forecast(o, model))
-			}
+			ofModels = append(ofModels, h.forecast(o, o.sample.Get("model"), nil))
 		}
+		whole := h.clusters[name].outlook(models[0].today, defaultShare)
+		forecasts = append(forecasts, h.forecast(whole, "", FirstToRunOut(ofModels)))
+		forecasts = append(forecasts, slices.DeleteFunc(ofModels, func(f Forecast) bool { return f.Model == "" })...)
 	}
 	return forecasts
 }
 
-func (h *History) forecast(o outlook, model string) Forecast {
+// FirstToRunOut returns the forecast with the earliest date, or nil if none has a trend. Of equals, it returns the last,
+// which is a model's rather than its cluster's.
+func FirstToRunOut(all []Forecast) (first *Forecast) {
+	date := func(f *Forecast) string { return cmp.Or(f.Trend.RunsOut, never) }
+	for i := range all {
+		if f := &all[i]; f.Trend != nil && (first == nil || date(f) <= date(first)) {
+			first = f
+		}
+	}
+	return first
+}
+
+// forecast takes the dates from firstModel, if there is one, because the spare GPUs of one model do not replace another.
+func (h *History) forecast(o outlook, model string, firstModel *Forecast) Forecast {
 	f := Forecast{Cluster: o.sample.Get("cluster"), Model: model, History: []Day{}, IncludesQueue: o.hasQueue}
 	f.Subject, f.Queries = f.Cluster, queriesOf(h.book, model)
 	if model != "" {
@@ -112,8 +127,15 @@ func (h *History) forecast(o outlook, model string) Forecast {
 		Latest:   o.runsOut(func(r Range) float64 { return r.Low }),
 		Error:    tried.meanError, HorizonDays: tried.triedDays, Trials: tried.trials,
 	}
+	if firstModel != nil {
+		first := firstModel.Trend
+		f.Trend.RunsOut, f.Trend.Earliest, f.Trend.Latest = first.RunsOut, first.Earliest, first.Latest
+	}
 	f.Trend.HasRunOut = f.Trend.RunsOut == dateOf(o.today)
 	f.Summary = f.Trend.describe()
+	if firstModel != nil && f.Trend.RunsOut != "" {
+		f.Summary += fmt.Sprintf(" The date is that of the model %s.", cmp.Or(firstModel.Model, "without a name"))
+	}
 	if !o.hasQueue {
 		f.Summary += " No scheduler reports queued GPUs, so the demand is a lower bound."
 	}

@@ -103,7 +103,7 @@ func (h *History) Plan(o Options) (*Plan, error) {
 		}
 	}
 	p.Notes = slices.Concat(notes, describeUnusedPrices(o.prices, gpus), h.Notes)
-	p.Summary = p.summarize(book.Currency, slices.Min(runOutDates))
+	p.Summary = p.summarize(book.Currency, slices.Min(runOutDates), dateOf(indexOf(h.book.AsOf)))
 	return p, nil
 }
 

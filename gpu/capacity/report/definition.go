@@ -132,7 +132,7 @@ func (d *Definition) finish(r *reader, t table.Table) *table.Table {
 	if req.Format != "csv" {
 		return &t
 	}
-	t.RoundMoney()
+	t.RoundMoney()                                  // This writes to shared rows, but a CSV has no other part.
 	if t.IsEstimate && t.Index(focusEstimate) < 0 { // CSV has no room for notes, so a last column marks every row.
 		return t.With(table.Column{ID: "estimate"}, func([]any) any { return "true" })
 	}

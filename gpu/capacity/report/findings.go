@@ -158,14 +158,10 @@ func worstGPU(r *reader) Finding {
 // runOut reports on the cluster or model that runs out first.
 func runOut(r *reader) Finding {
 	all := forecastsOf(r)
-	forecasts := slices.DeleteFunc(slices.Clone(all), func(f demand.Forecast) bool { return f.Trend == nil })
-	if len(forecasts) == 0 {
+	f := demand.FirstToRunOut(all)
+	if f == nil {
 		return Finding{}
 	}
-	f := slices.MinFunc(forecasts, func(a, b demand.Forecast) int {
-		// "never" sorts after every date.
-		return strings.Compare(cmp.Or(a.Trend.RunsOut, "never"), cmp.Or(b.Trend.RunsOut, "never"))
-	})
 	t := f.Trend
 	finding := Finding{ID: "runOut", Title: "Capacity runs out"}
 	if len(all) > 1 && t.RunsOut != "" {
@@ -176,6 +172,7 @@ func runOut(r *reader) Finding {
 		finding.Answer = "It already has"
 		finding.Detail = t.DescribeDemand()
 	case t.RunsOut == "":
+		forecasts := slices.DeleteFunc(slices.Clone(all), func(f demand.Forecast) bool { return f.Trend == nil })
 		finding.Answer = "Not within two years"
 		finding.Detail = fmt.Sprintf("%d of %d clusters and models have a forecast.", len(forecasts), len(all))
 		if len(forecasts) == len(all) {

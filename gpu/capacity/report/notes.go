@@ -76,10 +76,13 @@ var costNotes = shared(func(r *reader) []string {
 	if hidden := book.DescribeUnchecked("GPU-hours and costs", ledger.TeamSeconds); hidden != nil {
 		return append(notes, hidden...)
 	}
-	if hasLedger := book.Restriction != "" || recordedHours(r) > 0; len(used) == 0 && book.Team != "" && hasLedger {
+	switch hasLedger := book.Restriction != "" || recordedHours(r) > 0; {
+	case len(used) > 0:
+	case hasLedger && book.Team != "":
 		return append(notes, fmt.Sprintf("The team %s has no GPU time in this time range.", cliutil.Printable(book.Team)))
-	}
-	if len(used) == 0 { // One sentence then says more than the hours that are missing.
+	case hasLedger && book.Department != "":
+		return append(notes, "The department has no GPU time in this time range.")
+	default: // One sentence then says more than the hours that are missing.
 		notes = slices.DeleteFunc(notes, func(note string) bool { return slices.Contains(coverageNotes(r), note) })
 		return append(notes, describeEmptyLedger(book))
 	}

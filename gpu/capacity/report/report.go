@@ -10,12 +10,14 @@ package report
 import (
 	"context"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/varvedb/varve/gpu/capacity/billing"
 	"github.com/varvedb/varve/gpu/capacity/demand"
 	"github.com/varvedb/varve/gpu/capacity/runs"
 	"github.com/varvedb/varve/gpu/capacity/table"
+	"github.com/varvedb/varve/pkg/series"
 	"github.com/varvedb/varve/pkg/tenant"
 )
 
@@ -79,7 +81,7 @@ func Build(ctx context.Context, source billing.Source, req Request) (*Report, er
 	book := &req.Book
 	// A credential that cannot see the recorded sums gets its report from the series of the individual GPUs.
 	book.Restrict(tenant.RestrictionFromContext(ctx))
-	if req.Table == nil || !req.Table.loadsStatements || book.Department != "" || len(req.Parts) > 0 {
+	if req.Table == nil || !req.Table.loadsStatements || book.Department != "" {
 		if err := book.Load(ctx, source.Bucket); err != nil {
 			return nil, err
 		}
@@ -102,6 +104,10 @@ func Build(ctx context.Context, source billing.Source, req Request) (*Report, er
 		report.Month = book.Month
 	}
 	definitions := req.definitions()
+	if len(definitions) == 0 {
+		return nil, series.Errorf(series.Invalid, "these parts cannot be limited to a department: %s",
+			strings.Join(req.Parts, ", "))
+	}
 	tables, notes := make([]*table.Table, len(definitions)), make([][]string, len(definitions))
 	err := r.inParallel(len(definitions), func(i int) {
 		tables[i], notes[i] = definitions[i].make(r, report)
@@ -117,7 +123,8 @@ func Build(ctx context.Context, source billing.Source, req Request) (*Report, er
 		}
 	}
 	report.Prices = r.prices
-	for _, note := range slices.Concat(book.DescribeSettings(), slices.Concat(notes...), r.sortedWarnings()) {
+	warnings := book.Disclose(r.sortedWarnings())
+	for _, note := range slices.Concat(book.DescribeSettings(), slices.Concat(notes...), warnings) {
 		if !slices.Contains(report.Notes, note) {
 			report.Notes = append(report.Notes, note)
 		}

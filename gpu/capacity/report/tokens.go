@@ -39,7 +39,7 @@ func tokenCosts(r *reader) *table.Table {
 			return a.PerMillionOfAll(a.Seconds.Cost())
 		}).withStyle(table.Fine),
 	), []measure{
-		of("uncountedRatio", "Time without counts", table.Ratio, account.Uncounted),
+		of("uncountedRatio", "Time without counts", table.Ratio, func(a account) float64 { return a.Uncounted }),
 		of("hoursPerMillion", "Time", unitHours, func(a account) float64 { return a.PerMillion(a.Seconds.Sum() / 3600) }),
 		of("energyPerMillion", "Energy", "Wh", func(a account) float64 { return a.PerMillion(a.Joules / 3600) }),
 	})

@@ -117,7 +117,7 @@ func List(
 		return nil, err
 	}
 	window := rr.windowOf(runs)
-	needsEarlierPrices := window.Start.Before(req.Start)
+	needsEarlierPrices := window.Start.Before(req.Start) && req.Department == "" // Otherwise followBack has them.
 	if needsEarlierPrices {
 		if err := rr.req.LoadSpan(ctx, bkt, window); err != nil {
 			return nil, err
@@ -385,7 +385,7 @@ func (rr *runReader) readPage(ctx context.Context, runs []*runRecord) (*Page, er
 	opts.sort(shown) // Their starts are now exact.
 	slices.Sort(rr.warnings)
 	notes := append([]string{}, rr.req.DescribeSettings()...) // JSON would show nil as null.
-	notes = append(notes, slices.Compact(rr.warnings)...)
+	notes = append(notes, rr.req.Disclose(slices.Compact(rr.warnings))...)
 	page := &Page{Total: len(runs), Currency: rr.req.Currency, Notes: notes, Runs: []*Run{}}
 	page.IsEstimate = rr.req.IsEstimate
 	for _, r := range shown {

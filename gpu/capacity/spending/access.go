@@ -44,7 +44,18 @@ func (r *records) readsOtherDepartments(team string, period tally.Span) bool {
 	})
 }
 
-// projectsOtherDepartments is the same for the history of those who are members in the rest of a period.
+// leaves reports whether the credential is for a department that a team leaves in the rest of a period. The team's
+// budget may then be that of its next department.
+func (r *records) leaves(team string, period tally.Span) bool {
+	for _, day := range r.future {
+		if r.book.IsConfined && day.start.Before(period.End) && !r.book.Covers(r.book.PayerAt(team, day.start)) {
+			return true
+		}
+	}
+	return false
+}
+
+// projectsOtherDepartments is like readsOtherDepartments for those who are members in the rest of a period.
 func (r *records) projectsOtherDepartments(period tally.Span, members func(time.Time) []string) bool {
 	if !r.book.IsConfined {
 		return false

@@ -9,9 +9,10 @@ import (
 
 // Method describes the projection for the readers of a report.
 const Method = "The projection expects each remaining day to be like the same weekday in the last eight weeks, of " +
-	"which the recent ones count most, at that day's prices. The error is the mean by which this method has missed in " +
-	"the last 13 weeks, as many days ahead. Beyond four weeks, or as far as a short history reaches, the error is " +
-	"scaled up in proportion, and the real uncertainty is larger."
+	"which the recent ones count most, at that day's prices. It expects nothing of a team that has held no GPU for two " +
+	"weeks. The error is the mean by which this method has missed in the last 13 weeks, as many days ahead. Beyond " +
+	"four weeks, or as far as a short history reaches, the error is scaled up in proportion, and the real uncertainty " +
+	"is larger."
 
 const (
 	daysPerWeek = 7

@@ -164,7 +164,7 @@ func (r *Recorder) TokenSamples(ctx context.Context, hour time.Time) (m promql.M
 		}
 		add(gpu.MetricTokenCost, signal.Generated, book.Currency, a.PerMillion(a.Seconds.Cost()))
 		add(gpu.MetricTokenCost, "all", book.Currency, a.PerMillionOfAll(a.Seconds.Cost()))
-		add(gpu.MetricUncounted, "", "", a.Uncounted())
+		add(gpu.MetricUncounted, "", "", a.Uncounted)
 	}
 	return m, err
 }

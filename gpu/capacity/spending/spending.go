@@ -132,11 +132,11 @@ func Read(ctx context.Context, bkt objstore.Bucket, query rules.QueryFunc, book 
 		if !isVisible(name) || !book.Covers(book.PayerAt(name, cal.last)) {
 			continue
 		}
-		if a := r.teamAccount(name); !r.readsOtherDepartments(name, a.Period) {
+		if a := r.teamAccount(name); !r.readsOtherDepartments(name, a.Period) && !r.leaves(name, a.Period) {
 			o.Teams = append(o.Teams, a)
 		} else {
 			o.Notes = append(o.Notes, fmt.Sprintf("The budget and the projection of the team %s are hidden, because they "+
-				"read days on which it was in another department.", cliutil.Printable(name)))
+				"read days on which it is in another department.", cliutil.Printable(name)))
 		}
 	}
 	restriction := tenant.RestrictionFromContext(ctx)
@@ -150,7 +150,7 @@ func Read(ctx context.Context, bkt objstore.Bucket, query rules.QueryFunc, book 
 			}
 		}
 	}
-	o.Notes = slices.Concat(o.Notes, r.notes(slices.Concat(o.Teams, o.Departments)), r.unmatched, r.warnings)
+	o.Notes = slices.Concat(o.Notes, r.notes(slices.Concat(o.Teams, o.Departments)), r.unmatched, book.Disclose(r.warnings))
 	return o, nil
 }
 
@@ -229,7 +229,7 @@ func (r *records) complete(a Account, owed billing.Debts, members func(time.Time
 		a.Spent = money.Round(a.Spent) // Floating point does not add up cents exactly.
 	}
 
-	if r.projectsOtherDepartments(a.Period, members) {
+	if !a.HasEnded && r.projectsOtherDepartments(a.Period, members) {
 		a.Projected, a.Error, a.Waste, a.LastDay, a.UsualDay = math.NaN(), math.NaN(), math.NaN(), math.NaN(), math.NaN()
 		a.Reason = "it reads days on which a team was in another department"
 		return a

@@ -14,6 +14,7 @@ import (
 
 	"github.com/varvedb/varve/pkg/budget"
 	"github.com/varvedb/varve/pkg/rules"
+	"github.com/varvedb/varve/pkg/tenant"
 )
 
 // Reader runs queries concurrently. It reserves the memory of their results in the budget of its context, where it
@@ -59,11 +60,19 @@ func (rd *Reader) addWarnings(a annotations.Annotations) {
 	rd.warnings = slices.Concat(rd.warnings, warnings, infos)
 }
 
+// failed names the query of an error, except to a restricted credential, because a query can list other teams.
+func (rd *Reader) failed(expr string, err error) error {
+	if tenant.RestrictionFromContext(rd.ctx).Applies() {
+		return err
+	}
+	return fmt.Errorf("query %s: %w", expr, err)
+}
+
 // evaluate calls store with the result of expr. Calls do not overlap.
 func (rd *Reader) evaluate(expr string, steps rules.Steps, store func(promql.Matrix)) error {
 	m, err := rd.query(rd.ctx, rules.Query{Expr: expr, Steps: steps, OnAnnotations: rd.addWarnings})
 	if err != nil {
-		return fmt.Errorf("query %s: %w", expr, err)
+		return rd.failed(expr, err)
 	}
 	bytes := m.TotalSamples() * AmountBytes
 	for _, s := range m {
@@ -135,7 +144,7 @@ func (rd *Reader) StartInto(sink Sink, expr string, at time.Time) {
 	rd.group.Go(func() error {
 		q := rules.Query{Expr: expr, Steps: rules.At(at.UnixMilli()), OnAnnotations: rd.addWarnings}
 		if err := q.Into(rd.ctx, rd.query, sink); err != nil {
-			return fmt.Errorf("query %s: %w", expr, err)
+			return rd.failed(expr, err)
 		}
 		return Hold(rd.ctx, sink.Size())
 	})

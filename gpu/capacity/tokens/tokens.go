@@ -30,11 +30,11 @@ type Account struct {
 	Workloads tally.Amounts
 	// Generated includes the tokens that a job has trained on. Prompt is NaN if prompts are not counted.
 	Generated, Prompt float64
-	// Seconds has the GPU time in which tokens were counted, with its prices, and Joules its energy, or NaN.
+	// Seconds has the GPU time that the counted tokens took, with its prices, and Joules its energy, or NaN.
 	Seconds tally.Amounts
 	Joules  float64
-	// Charged is all GPU time of the workloads, in seconds. A workload with several models divides it as it does Seconds.
-	Charged float64
+	// Uncounted is the share of the workloads' charged time that had no token counts.
+	Uncounted float64
 }
 
 // PerMillion divides an amount by the generated tokens. It is NaN if there are none, as for embeddings.
@@ -51,9 +51,6 @@ func perMillion(amount, tokens float64) float64 {
 	}
 	return 1e6 * amount / tokens
 }
-
-// Uncounted returns the share of the charged time that had no token counts.
-func (a *Account) Uncounted() float64 { return max(0, 1-a.Seconds.Sum()/a.Charged) }
 
 // totals are those of one family of metrics, by workload and served model.
 type totals struct {
@@ -73,8 +70,13 @@ func Read(ctx context.Context, query rules.QueryFunc, book *billing.Book) ([]*Ac
 		return nil, nil, err
 	}
 
-	var charged tally.Amounts
+	var charged, pools tally.Amounts
 	rd = tally.NewReader(ctx, query, warnings...)
+	for _, part := range book.Parts(book.Span()) {
+		if len(served.tokens) > 0 {
+			rd.StartInstant(&pools, part.Total(ledger.WorkloadSeconds, tally.ByWorkload, isNamedLikePool), part.End)
+		}
+	}
 	names := slices.Sorted(maps.Keys(slices.Concat(served.tokens, others.tokens).Groups("workload")))
 	for chunk := range slices.Chunk(names, tally.NamesPerQuery) {
 		matchers := []string{tally.IsOneOf("workload", chunk), tally.InState(tally.ChargedStates...)}
@@ -91,6 +93,7 @@ func Read(ctx context.Context, query rules.QueryFunc, book *billing.Book) ([]*Ac
 	others.tokens = slices.DeleteFunc(others.tokens, func(x tally.Amount) bool {
 		return isServing[x.Key(tally.ByWorkload...)] != nil
 	})
+	warnings = append(warnings, describeSilentPools(pools, served.tokens)...)
 	return slices.Concat(served.accounts(book, charged), others.accounts(book, charged)), warnings, nil
 }
 
@@ -98,7 +101,7 @@ func Read(ctx context.Context, query rules.QueryFunc, book *billing.Book) ([]*Ac
 func start(rd *tally.Reader, book *billing.Book, tokens, seconds, joules string) *totals {
 	t := &totals{seconds: tally.Timeline{}}
 	for _, part := range book.Parts(book.Span()) {
-		rd.StartInstant(&t.tokens, part.Total(tokens, append(slices.Clip(byModel), "of")), part.End)
+		rd.StartInstant(&t.tokens, part.Total(tokens, append(slices.Clip(byModel), "of", signal.PhaseLabel)), part.End)
 		rd.StartInstant(&t.joules, part.Total(joules, byModel), part.End)
 		rd.StartSpans(t.seconds, part.Span().Split(book.PriceChanges()), func(length time.Duration) string {
 			return part.SumOver(seconds, length, append(slices.Clip(byModel), "model"))
@@ -107,7 +110,7 @@ func start(rd *tally.Reader, book *billing.Book, tokens, seconds, joules string)
 	return t
 }
 
-func (t *totals) accounts(book *billing.Book, charged tally.Amounts) []*Account {
+func (t *totals) accounts(book *billing.Book, charged tally.Amounts) (all []*Account) {
 	var priced tally.Amounts
 	for _, from := range slices.Sorted(maps.Keys(t.seconds)) {
 		book.SetPrices(t.seconds[from], time.Unix(from, 0))
@@ -116,32 +119,30 @@ func (t *totals) accounts(book *billing.Book, charged tally.Amounts) []*Account 
 	seconds, joules := priced.Groups(byModel...), t.joules.Groups(byModel...)
 	allCounted, allCharged := priced.Groups(tally.ByWorkload...), charged.Groups(tally.ByWorkload...)
 
-	accounts := map[string]*Account{}
+	services := map[string]*service{}
 	groups := t.tokens.Groups(byModel...)
 	for _, key := range slices.Sorted(maps.Keys(groups)) {
-		tokens := groups[key]
-		x := tokens[0]
-		name := key
+		if len(seconds[key]) == 0 { // Tokens without any time, as of a workload that only was blocked, would seem free.
+			continue
+		}
+		x, name := groups[key][0], key
 		if x.Has(signal.ServedModelLabel) {
 			name = x.Key("cluster", "namespace", "team", signal.ServedModelLabel)
 		}
-		if accounts[name] == nil {
-			accounts[name] = &Account{
-				Cluster: x.Get("cluster"), Namespace: x.Get("namespace"), Team: x.Get("team"),
-				ServedModel: x.Get(signal.ServedModelLabel),
-			}
+		if services[name] == nil {
+			services[name] = &service{}
 		}
-		a, workload := accounts[name], x.Key(tally.ByWorkload...)
-		a.Workloads, a.Seconds = append(a.Workloads, x), append(a.Seconds, seconds[key]...)
-		a.Generated += tokens.Where("of", signal.Generated, "").Sum()
-		a.Prompt += sumOrNaN(tokens.Where("of", signal.Prompt))
-		if len(seconds[key]) > 0 {
-			a.Joules += sumOrNaN(joules[key])
-			a.Charged += allCharged[workload].Sum() * seconds[key].Sum() / allCounted[workload].Sum()
-		}
+		// A workload with several models divides its charged time as it does its counted time.
+		workload := x.Key(tally.ByWorkload...)
+		services[name].add(pool{
+			tokens: groups[key], seconds: seconds[key], joules: sumOrNaN(joules[key]),
+			charged: allCharged[workload].Sum() * seconds[key].Sum() / allCounted[workload].Sum(),
+		})
 	}
-	// Tokens without any time, as of a workload that only was blocked, would seem to be free.
-	return slices.DeleteFunc(slices.Collect(maps.Values(accounts)), func(a *Account) bool { return len(a.Seconds) == 0 })
+	for s := range maps.Values(services) {
+		all = append(all, s.account())
+	}
+	return all
 }
 
 func sumOrNaN(a tally.Amounts) float64 {
