@@ -41,7 +41,7 @@ func TestDemo(t *testing.T) {
 		const complete = `abs(sum(sum_over_time(varve:ledger_team_seconds[30d] offset 1h)) / (30 * 86400) - 128) < 0.2`
 		waitFor(t, "the ledger has a month", func() bool { return len(varve.instant(complete, time.Now())) == 1 })
 		waitFor(t, "one team overspends", func() bool {
-			budgets := varve.get("/api/v1/capacity", url.Values{"table": {"budgets"}}).Data
+			budgets := varve.get("/api/v1/capacity", url.Values{"parts": {"findings"}}).Data
 			return regexp.MustCompile(`"1 (exceeded|at risk), 11 on track"`).Match(budgets)
 		})
 	}

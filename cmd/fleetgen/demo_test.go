@@ -88,7 +88,7 @@ func TestOneTeamOfTheDemoOverspends(t *testing.T) {
 			require.NoError(t, err)
 
 			w := httptest.NewRecorder()
-			varve(w, httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/?table=budgets", nil))
+			varve(w, httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/?parts=findings", nil))
 			var response struct{ Data reports.Report }
 			require.NoError(t, json.Unmarshal(w.Body.Bytes(), &response))
 			finding := response.Data.Findings[0]

@@ -36,7 +36,8 @@ func TestSessionAndTenantStatus(t *testing.T) {
 		return body
 	}
 	require.Contains(t, get("session", "restricted"), `"credential":"restricted","currency":"USD","defaultTenant":"",`+
-		`"links":[],"matchers":["team=\"x\""],"querier":true,"scopes":["read"],"tenants":["a"],"tenantsWithData":[]`)
+		`"department":"","links":[],"matchers":["team=\"x\""],"querier":true,"scopes":["read"],"tenants":["a"],`+
+		`"tenantsWithData":[]`)
 	_, behindGateway := s.send(t, "GET", "/api/v1/status/session", "Authorization", "Bearer operator",
 		"X-Scope-OrgID", "a")
 	require.NotContains(t, behindGateway, "tenantsWithData")

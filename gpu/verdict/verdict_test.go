@@ -27,7 +27,9 @@ func TestWithdrawalEndsOnlyTheVerdictsWithinIt(t *testing.T) {
 	require.Len(t, list, 2)
 	require.Equal(t, verdict.Withdrawn, list[0].EndedBy.Kind)
 	require.Nil(t, list[1].EndedBy)
-	require.Equal(t, []failure.Verdict{{Node: "n1", From: 3 * 3_600_000, To: 5 * 3_600_000}}, log.ForModel())
+	const start, end = 3 * 3_600_000, 5 * 3_600_000
+	want := []failure.Verdict{{Node: "n1", From: start, To: start + 1}, {Node: "n1", From: start + 1, To: end + 1}}
+	require.Equal(t, want, log.ForModel())
 
 	require.NoError(t, log.CheckReplacement(on(verdict.NoFailure, 1, 2)), "that one has been withdrawn")
 	require.ErrorContains(t, log.CheckReplacement(on(verdict.Failure, 3, 5)), "remove that first")
