@@ -300,8 +300,8 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: >-
-            {{ $labels.node }} has lost {{ if $labels.uuid }}GPU {{ $labels.gpu }}{{ else }}{{ $value }} GPUs{{ end }},
-            while its other GPUs still report.
+            {{ $labels.node }} has lost {{ if $labels.uuid }}GPU {{ $labels.gpu }}{{ else }}{{ $value }}
+            GPU{{ if ne $value 1.0 }}s{{ end }}{{ end }}, while its other GPUs still report.
           action: >-
             If nvidia-smi lists all GPUs, restart the exporter. Otherwise drain and reboot the node. If a GPU was
             removed on purpose, run varve gpu retire.
@@ -311,7 +311,9 @@ groups:
         for: 15m
         labels: {severity: "{{ if $labels.scheduler }}critical{{ else }}warning{{ end }}"}
         annotations:
-          summary: None of the {{ $value }} GPUs of {{ $labels.node }} is reporting.
+          summary: >-
+            {{ if eq $value 1.0 }}The GPU of {{ $labels.node }} is not{{ else }}None of the {{ $value }} GPUs of
+            {{ $labels.node }} is{{ end }} reporting.
           action: Check the node and its exporter. If the node was removed on purpose, run varve gpu retire --node.
       - alert: GPUExporterDown
         expr: |
@@ -321,7 +323,9 @@ groups:
         keep_firing_for: 5m
         labels: {severity: warning}
         annotations:
-          summary: The scheduler says that {{ $labels.node }} is up, but none of its {{ $value }} GPUs is reporting.
+          summary: >-
+            The scheduler says that {{ $labels.node }} is up, but
+            {{ if eq $value 1.0 }}its GPU is not{{ else }}none of its {{ $value }} GPUs is{{ end }} reporting.
           action: Check the node's GPU exporter and its scrape. If nvidia-smi fails too, drain and reboot the node.
       - alert: GPUWithdrawn
         expr: varve:node_withdrawn_gpus unless on (cluster, node) varve:gpu_fault_timestamp_seconds
@@ -353,7 +357,9 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: The readings of {{ $value }} GPUs of {{ $labels.node }} have stopped changing.
+          summary: >-
+            The readings of {{ $value }} GPU{{ if ne $value 1.0 }}s{{ end }} of {{ $labels.node }} have stopped
+            changing.
           action: Restart the exporter and its host engine. If nvidia-smi hangs too, drain and reboot the node.
       - alert: GPUTelemetryFrozen
         expr: |
