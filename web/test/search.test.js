@@ -227,8 +227,8 @@ uiTest("workloads by cost are in the order of varve capacity, page by page", usa
   const sorted = () => {
     const args = ["capacity", `--url=${varve.url}`, "--table=workloads", "--sort=cost"];
     const csv = execFileSync(VARVE, args, { env: { VARVE_TOKEN: "admin" }, encoding: "utf8", stdio: "pipe" });
-    const [, ...rows] = csv.trim().split("\n");
-    return rows.map((row) => row.split(",")[2]);
+    const [header, ...rows] = csv.trim().split("\n");
+    return rows.map((row) => row.split(",")[header.split(",").indexOf("workload")]);
   };
   // The jobs that still run go on costing, so each attempt asks again.
   const showsRows = (from, to) =>
