@@ -86,8 +86,8 @@ func (h *History) Forecasts() []Forecast {
 	return forecasts
 }
 
-// FirstToRunOut returns the forecast with the earliest date, or nil if none has a trend. Of equals, it returns the last,
-// which is a model's rather than its cluster's.
+// FirstToRunOut returns the forecast with the earliest date, or nil if none has a trend. Of equals, it returns the
+// last, which is a model's rather than its cluster's.
 func FirstToRunOut(all []Forecast) (first *Forecast) {
 	date := func(f *Forecast) string { return cmp.Or(f.Trend.RunsOut, never) }
 	for i := range all {
@@ -98,7 +98,7 @@ func FirstToRunOut(all []Forecast) (first *Forecast) {
 	return first
 }
 
-// forecast takes the dates from firstModel, if there is one, because the spare GPUs of one model do not replace another.
+// forecast takes the dates from firstModel, if there is one, because one model's spare GPUs do not replace another's.
 func (h *History) forecast(o outlook, model string, firstModel *Forecast) Forecast {
 	f := Forecast{Cluster: o.sample.Get("cluster"), Model: model, History: []Day{}, IncludesQueue: o.hasQueue}
 	f.Subject, f.Queries = f.Cluster, queriesOf(h.book, model)

@@ -150,7 +150,8 @@ func Read(ctx context.Context, bkt objstore.Bucket, query rules.QueryFunc, book 
 			}
 		}
 	}
-	o.Notes = slices.Concat(o.Notes, r.notes(slices.Concat(o.Teams, o.Departments)), r.unmatched, book.Disclose(r.warnings))
+	o.Notes = slices.Concat(o.Notes, r.notes(slices.Concat(o.Teams, o.Departments)), r.unmatched,
+		book.Disclose(r.warnings))
 	return o, nil
 }
 
