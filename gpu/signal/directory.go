@@ -27,16 +27,6 @@ type subject struct {
 	labels              []string // Of that workload, as in the ledger.
 }
 
-// label returns the value of one of a workload's labels.
-func (s *subject) label(name string) string {
-	for pair := range slices.Chunk(s.labels, 2) {
-		if pair[0] == name {
-			return pair[1]
-		}
-	}
-	return ""
-}
-
 // name is a name of a subject within its cluster.
 type name struct {
 	kind        nameKind
