@@ -55,7 +55,13 @@ func (d *Definition) Takes(param string) bool {
 		return true
 	}
 	isOptional := slices.ContainsFunc(definitions, func(d *Definition) bool { return slices.Contains(d.params, param) })
-	return !isOptional || (d != nil && slices.Contains(d.params, param) && (param != "parts" || !d.standsAlone))
+	switch {
+	case !isOptional:
+		return true
+	case d == nil, param == "parts" && d.standsAlone:
+		return false
+	}
+	return slices.Contains(d.params, param)
 }
 
 // FindTable returns the definition of a table.

@@ -84,7 +84,12 @@ func tableOfPlan(r *reader) *table.Table {
 
 	text("cluster", func(l demand.Line) string { return l.Cluster })
 	text("model", func(l demand.Line) string { return l.Model })
-	text("waste", func(l demand.Line) string { return map[bool]string{true: "today", false: "none"}[l.HasWaste] })
+	text("waste", func(l demand.Line) string {
+		if l.HasWaste {
+			return "today"
+		}
+		return "none"
+	})
 	number("owned", "Owned", table.Count, func(l demand.Line) float64 { return l.Owned })
 	withRange("needed", "Needed", table.Count, func(l demand.Line) demand.Range { return l.Needed })
 	withRange("buy", "Buy", table.Count, demand.Line.Buy)
@@ -97,7 +102,12 @@ func tableOfPlan(r *reader) *table.Table {
 	t.Columns[t.Index("availability")].Style = table.Fine
 	number("error", "Error", table.Count, func(l demand.Line) float64 { return l.Error })
 	number("trials", "Trials", table.Count, func(l demand.Line) float64 { return l.Trials })
-	text("bound", func(l demand.Line) string { return map[bool]string{true: "lower"}[l.IsLowerBound] })
+	text("bound", func(l demand.Line) string {
+		if l.IsLowerBound {
+			return "lower"
+		}
+		return ""
+	})
 	text("date", func(demand.Line) string { return plan.Date })
 	number("share", "Share of hours", table.Ratio, func(demand.Line) float64 { return plan.Share })
 	return t
